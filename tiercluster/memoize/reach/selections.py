@@ -229,9 +229,9 @@ class Selection:
             return
 
         # The name of an attribute such as ``.path`` is a hint that its value may be a file name.
-        last_lookup = lookup_chain[len(steps) - 1].lookup
-        attribute_name = steps[-1].key if last_lookup is Lookup.ATTRIBUTE else None
-        self.attribute_names.append(attribute_name)
+        last_step_index = len(steps) - 1
+        ends_at_attribute = lookup_chain[last_step_index].lookup is Lookup.ATTRIBUTE
+        self.attribute_names.append(steps[-1].key if ends_at_attribute else None)
 
         # The item alone is not enough if code may test its identity: ``models["a"] is default``.
         made_all_lookups = len(steps) == len(lookup_chain)

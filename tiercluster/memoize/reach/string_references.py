@@ -12,7 +12,7 @@ import sys
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from enum import Enum, auto
-from functools import lru_cache
+from functools import cache, lru_cache
 from itertools import pairwise
 from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType
@@ -99,18 +99,38 @@ def _languages_indicated_by(identifiers: Collection[str]) -> list[_Language]:
 def _names_in(text: str, language: _Language) -> list[str]:
     """Return the variables that a string refers to, if it is written in the given language."""
     match language:
-        case _Language.FILTER:  # "age > @LIMIT"
-            return re.findall(r"@(\w+)", text)
-        case _Language.EXPRESSION:  # "A * 2"
-            is_word_or_prose = text.isidentifier() or _TWO_WORDS.search(text)
-            return [] if is_word_or_prose else _DOTTED_NAME.findall(text)
-        case _Language.SQL:  # "select * from sales s, shops"
-            table_lists = _SQL_TABLE_LIST.findall(text)  # such as "sales s, shops"
-            tables = [table for table_list in table_lists for table in table_list.split(",")]
-            return [table.split()[0].strip('"') for table in tables]  # without alias and quotes
-        case _Language.FORMULA:  # "y ~ scaled(x)"
-            is_formula = "~" in text and _FORMULA.fullmatch(text)
-            return _DOTTED_NAME.findall(text) if is_formula else []
+        case _Language.FILTER:
+            return _names_in_filter(text)
+        case _Language.EXPRESSION:
+            return _names_in_expression(text)
+        case _Language.SQL:
+            return _tables_in_sql(text)
+        case _Language.FORMULA:
+            return _names_in_formula(text)
+
+
+def _names_in_filter(text: str) -> list[str]:
+    """Return the variables in a pandas filter, such as ``LIMIT`` in "age > @LIMIT"."""
+    return re.findall(r"@(\w+)", text)
+
+
+def _names_in_expression(text: str) -> list[str]:
+    """Return the variables in a string, if it looks like an expression such as "A * 2"."""
+    is_word_or_prose = text.isidentifier() or _TWO_WORDS.search(text)
+    return [] if is_word_or_prose else _DOTTED_NAME.findall(text)
+
+
+def _tables_in_sql(text: str) -> list[str]:
+    """Return the tables in a query such as "select * from sales s, shops"."""
+    table_lists = _SQL_TABLE_LIST.findall(text)  # such as "sales s, shops"
+    tables = [table for table_list in table_lists for table in table_list.split(",")]
+    return [table.split()[0].strip('"') for table in tables]  # without alias and quotes
+
+
+def _names_in_formula(text: str) -> list[str]:
+    """Return the variables in a string, if it is a formula such as "y ~ scaled(x)"."""
+    is_formula = "~" in text and _FORMULA.fullmatch(text)
+    return _DOTTED_NAME.findall(text) if is_formula else []
 
 
 def _as_global_uses(dotted_names: Iterable[str]) -> list[Use]:
@@ -134,20 +154,25 @@ def duckdb_tables_read_by(texts: Collection[str], identifiers: Collection[str]) 
     if not any(function in identifiers for function in _DUCKDB_DEFAULT_CONNECTION):
         return set()
 
-    tables_read = set[str]()
-    # Any string may be the name in ``duckdb.register("sales", frame)``, so start with all of them.
-    tables_created = set(texts)
-    for text in texts:
-        if _SQL_QUERY.fullmatch(text):
-            # Blank out strings, comments and other places where "from" does not name a table.
-            query = _SQL_WITHOUT_TABLES.sub("()", text)
-            tables_read.update(_SQL_FIRST_TABLE.findall(query))
+    tables_read = {table for text in texts for table in _tables_read_in(text)}
+    tables_created = {table for text in texts for table in _tables_created_in(text)}
+    possibly_registered = set(texts)  # any string may be the name in ``register("sales", frame)``
+    return tables_read - tables_created - possibly_registered
 
-        # The pattern has a group for "with sales as ...", and one for "create table sales".
-        for groups in _SQL_CREATED_TABLE.findall(text):
-            tables_created.update(groups)
 
-    return tables_read - tables_created
+def _tables_read_in(text: str) -> list[str]:
+    """Return the table after each "from" or "join", if a string is an SQL query."""
+    if not _SQL_QUERY.fullmatch(text):
+        return []
+    # Blank out strings, comments and other places where "from" does not name a table.
+    query = _SQL_WITHOUT_TABLES.sub("()", text)
+    return _SQL_FIRST_TABLE.findall(query)
+
+
+def _tables_created_in(text: str) -> list[str]:
+    """Return the tables that SQL defines, as in "with sales as ..." or "create table sales"."""
+    # The pattern has one group for each of those two forms.
+    return [table for groups in _SQL_CREATED_TABLE.findall(text) for table in groups]
 
 
 # --- the libraries that a function uses ---------------------------------------------------------
@@ -174,15 +199,21 @@ def library_uses(function: FunctionType) -> Iterator[tuple[Use, str]]:
 
     for use in analysis.uses:
         if use.is_global:
-            full_name = _library_name_of(read_global(function.__globals__, use.name))
-            lazy_import = pending_import_of(function.__globals__, use.name)
-            if lazy_import:  # the global has no value yet, so take the name from its import
-                full_name = lazy_import.target
+            full_name = _library_name_of_global(function.__globals__, use.name)
         else:
             full_name = library_names_by_local.get(use.name)
 
         if full_name:
             yield use, full_name
+
+
+def _library_name_of_global(namespace: dict[str, Any], name: str) -> str | None:
+    """Return the full name of the library's module or callable that a global refers to, if any."""
+    full_name = _library_name_of(read_global(namespace, name))
+    lazy_import = pending_import_of(namespace, name)
+    if lazy_import:  # the global has no value yet, so take the name from its import
+        return lazy_import.target
+    return full_name
 
 
 def _library_names_of_locals(
@@ -218,15 +249,22 @@ def _full_name_of_callable(value: Any) -> str:
     """Return a callable's name with its module, such as "random.choice"."""
     name = str(peek_attribute(value, "__name__"))
 
-    # `random.choice` is really a method of a hidden generator, so look for it in its module.
-    for random_module in RANDOM_MODULES:
-        if globals_in(sys.modules.get(random_module)).get(name) is value:
-            return f"{random_module}.{name}"
+    random_module = _random_module_holding(value, name)
+    if random_module:
+        return f"{random_module}.{name}"
 
     if type(value) is MethodType:
-        # The method of some other generator must not be mistaken for `random.choice`.
+        # A method such as ``my_generator.choice`` must not be mistaken for `random.choice`.
         return f"{_NO_MODULE}.{name}"
     return f"{peek_attribute(value, '__module__')}.{name}"
+
+
+def _random_module_holding(value: Any, name: str) -> str | None:
+    """Return "random" for `random.choice`, which is really a method of a hidden generator."""
+    for module in RANDOM_MODULES:
+        if globals_in(sys.modules.get(module)).get(name) is value:
+            return module
+    return None
 
 
 # --- quoted annotations -------------------------------------------------------------------------
@@ -286,12 +324,15 @@ def _dotted_names_in(node: ast.AST, *, strings_are_types: bool) -> Iterator[str]
             yield from _dotted_names_in(expression.slice, strings_are_types=False)
 
         case ast.Call():  # in ``Field(title="Order")``, the string is a value
-            for child in ast.iter_child_nodes(expression):
-                yield from _dotted_names_in(child, strings_are_types=False)
+            yield from _dotted_names_in_children(expression, strings_are_types=False)
 
         case _:  # such as ``list[Order]`` or ``Order | None``
-            for child in ast.iter_child_nodes(expression):
-                yield from _dotted_names_in(child, strings_are_types=strings_are_types)
+            yield from _dotted_names_in_children(expression, strings_are_types=strings_are_types)
+
+
+def _dotted_names_in_children(node: ast.AST, *, strings_are_types: bool) -> Iterator[str]:
+    for child in ast.iter_child_nodes(node):
+        yield from _dotted_names_in(child, strings_are_types=strings_are_types)
 
 
 def _strip_attributes(node: ast.AST) -> ast.AST:
@@ -313,16 +354,20 @@ def strings_in_nested_annotations(code: CodeType) -> frozenset[str]:
     Besides quoted types, they include the names of parameters and the values of a `Literal`.
     """
     strings = set[str]()
-    for nested in code.co_consts:
-        if type(nested) is not CodeType:
-            continue
-
-        strings |= strings_in_nested_annotations(nested)
-        if nested.co_name == "__annotate__":  # Python compiles annotations into such a function
-            strings |= analyze(nested).strings
-        elif "__annotations__" in nested.co_names:
-            strings.update(_annotations_stored_by(nested))
+    for constant in code.co_consts:
+        if type(constant) is CodeType:  # an inner function or class
+            strings |= strings_in_nested_annotations(constant)
+            strings.update(_strings_in_own_annotations(constant))
     return frozenset(strings)
+
+
+def _strings_in_own_annotations(code: CodeType) -> Iterable[str]:
+    """Return the strings in the annotations that this very code evaluates or stores."""
+    if code.co_name == "__annotate__":  # Python compiles annotations into such a function
+        return analyze(code).strings
+    if "__annotations__" in code.co_names:
+        return _annotations_stored_by(code)
+    return ()
 
 
 def _annotations_stored_by(class_body: CodeType) -> Iterator[str]:
@@ -361,19 +406,13 @@ def imports_named_in(texts: Iterable[str]) -> Iterator[Import]:
 
     This searches source files, so that the result does not depend on what has been imported.
     """
-    is_user_package_by_name: dict[str, bool] = {}
+    is_in_user_package = cache(is_user_package)  # look for each package only once
     import_paths = [text for text in texts if _IMPORT_PATH.fullmatch(text)]
 
     for import_path in sorted(import_paths):
         parts = re.split("[.:]", import_path)
-        package = parts[0]
         with suppress(ImportError, ValueError, OSError):
-            if package not in is_user_package_by_name:
-                is_user_package_by_name[package] = is_user_package(package)
-            if not is_user_package_by_name[package]:
-                continue
-
-            statement = _find_definition(parts)
+            statement = _find_definition(parts) if is_in_user_package(parts[0]) else None
             if statement:
                 yield statement
 
@@ -405,16 +444,22 @@ def _find_innermost_module(location: str, parts: Sequence[str]) -> tuple[Path, i
     path = location
     module_length = 1
     for part in parts[1:-1]:
-        if not os_path.isdir(path):
+        submodule_path = _find_submodule(path, part)
+        if submodule_path is None:
             break
-        child = os_path.join(path, part)
-        if os_path.isdir(child):
-            path = child
-        elif os_path.exists(f"{child}.py"):
-            path = f"{child}.py"
-        else:
-            break
+        path = submodule_path
         module_length += 1
 
     file = Path(path, "__init__.py") if os_path.isdir(path) else Path(path)
     return file, module_length
+
+
+def _find_submodule(package_path: str, name: str) -> str | None:
+    """Return the directory or source file of a package's submodule, or None if it has none."""
+    if not os_path.isdir(package_path):
+        return None  # it is a plain module
+
+    path = os_path.join(package_path, name)
+    if os_path.isdir(path):
+        return path
+    return f"{path}.py" if os_path.exists(f"{path}.py") else None

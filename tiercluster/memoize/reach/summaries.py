@@ -189,14 +189,19 @@ class _Summarizer:
         if not callable(value):
             summary.strings.update(strings_in(value))  # they may name files that the code reads
         summary.digest = digest_of(self._describe(self._variable.name, value, MAX_DEPTH))
+        self._watch_for_new_globals()
+        return summary
 
-        # The code may mention a name that is not defined yet. So remember how many globals each
-        # module has, and make the summary again if one gains a global.
+    def _watch_for_new_globals(self) -> None:
+        """Remember how many globals each module has, to make the summary again if one gains any.
+
+        The code may mention a name that is not defined yet.
+        """
+        summary = self._summary
         involved_globals = [self._variable, *summary.mentioned_globals.values()]
         namespaces = {id(variable.namespace): variable.namespace for variable in involved_globals}
         summary.namespaces = list(namespaces.values())
         summary.namespace_sizes = [len(namespace) for namespace in summary.namespaces]
-        return summary
 
     def _watch_global(self, variable: Global) -> Any:
         """Return a global's value, and remember it so that an assignment is noticed."""
@@ -276,13 +281,18 @@ class _Summarizer:
         if issubclass(cls, ModuleType):
             return self._describe_module(value, is_in_package=is_in_package)
         if is_in_package and _rewrites_itself(value):
-            # This wrapper changes at its first call, which must not change the hash. So describe
-            # only the function inside the wrapper, and the wrapper's class.
-            wrapped = self._describe(name, value.__wrapped__, max_depth)
-            return wrapped, self._describe(name, cls, max_depth)
+            return self._describe_changing_wrapper(name, value, max_depth)
         if is_definition:
             return self._describe_definition(name, value, max_depth, is_in_package=is_in_package)
         return self._describe_instance(name, value, max_depth)
+
+    def _describe_changing_wrapper(self, name: str, wrapper: Any, max_depth: int) -> Any:
+        """Describe a wrapper only by the function inside it and by its class.
+
+        The rest of the wrapper changes at its first call, which must not change the hash.
+        """
+        wrapped = self._describe(name, wrapper.__wrapped__, max_depth)
+        return wrapped, self._describe(name, type(wrapper), max_depth)
 
     def _needs_full_hash(self, cls: type, user_package: str | None) -> bool:
         """Return whether a value is the user's other code, a cached function or a path."""
@@ -377,8 +387,7 @@ class _Summarizer:
         # that the package has built for itself.
         is_lookup_table = base is dict and self._is_inside_private_global(name)
         if is_lookup_table and cls is defaultdict:
-            # Merely reading a defaultdict adds empty values, which must not change the hash.
-            entries = [(key, item) for key, item in entries if not _is_empty_collection(item)]
+            entries = _without_empty_values(entries)
 
         items = [[self._describe(name, part, max_depth) for part in entry] for entry in entries]
         # The order of a set differs between processes, and a table may be built from a set.
@@ -409,14 +418,19 @@ class _Summarizer:
             base: The built-in class that it is an instance of, such as `dict`.
         """
         is_mapping = hasattr(base, "keys")
-        if not is_mapping:
-            if base not in (tuple, frozenset):  # these cannot change
-                self._guards.watch_contents(collection)
-            return [(item,) for item in list(collection) if not self._is_overload(item)]
+        if is_mapping:
+            return self._watch_mapping_entries(collection, base)
 
+        is_mutable = base not in (tuple, frozenset)
+        if is_mutable:
+            self._guards.watch_contents(collection)
+        return [(item,) for item in list(collection) if not self._is_overload(item)]
+
+    def _watch_mapping_entries(self, mapping: Any, base: Any) -> list[tuple[Any, ...]]:
+        """Return and watch the entries of a mapping, whose built-in class is ``base``."""
         # Use the methods of the built-in class, since a subclass may override them.
-        keys = base.keys(collection)
-        values = base.values(collection)
+        keys = base.keys(mapping)
+        values = base.values(mapping)
         self._guards.watch_contents(keys)
         self._guards.watch_contents(values)
 
@@ -528,22 +542,26 @@ class _Summarizer:
     def _describe_class(self, cls: type, max_depth: int) -> Any:
         """Describe a class for hashing by its name, metaclass, bases and members."""
         self._guards.watch_contents(vars(cls).values())  # notice if a member is replaced later
+        members = self._skip_counters_and_caches(cls)
+        self._record_possible_inputs_of_class(cls, members)
 
+        bases = self._describe_metaclass_and_bases(cls, max_depth)
+        return [cls.__qualname__, bases, self._describe_members(members, max_depth)]
+
+    def _skip_counters_and_caches(self, cls: type) -> dict[str, Any]:
+        """Return a class's members, except for those that change as the program runs."""
         members = {}
         for name, member in list(vars(cls).items()):
             if _is_bookkeeping(cls, name, member):
-                # Counters and caches change as the program runs, so they stay out of the hash.
                 self._summary.skipped.append((name, member))
             else:
                 members[name] = member
-        self._record_possible_inputs_of_class(cls, members)
+        return members
 
-        # No variable holds the metaclass and the bases, so they are described without a name.
-        metaclass_and_bases = (type(cls), *cls.__bases__)
-        bases = [
-            self._describe(name="", value=base, max_depth=max_depth) for base in metaclass_and_bases
-        ]
-        return [cls.__qualname__, bases, self._describe_members(members, max_depth)]
+    def _describe_metaclass_and_bases(self, cls: type, max_depth: int) -> list[Any]:
+        classes = (type(cls), *cls.__bases__)
+        # No variable holds them, so they are described without a name.
+        return [self._describe(name="", value=each, max_depth=max_depth) for each in classes]
 
     def _record_possible_inputs_of_class(self, cls: type, members: Mapping[str, Any]) -> None:
         """Record the strings and fields of a class that may name files or environment variables.
@@ -577,23 +595,24 @@ class _Summarizer:
 
         ``names`` holds the globals and attributes that occur in the code.
         """
-        summary = self._summary
-
-        # `_describe_code` adds the file names that it finds to ``summary.strings``.
-        earlier_string_count = len(summary.strings)
+        # `_describe_code` adds the file names that it finds to the summary's strings.
+        earlier_string_count = len(self._summary.strings)
         description = self._describe_code(function.__code__, function.__globals__, names)
-        has_file_names = len(summary.strings) > earlier_string_count
+        has_file_names = len(self._summary.strings) > earlier_string_count
 
         # A name such as "strftime" shows that a global setting, here the locale, matters.
-        summary.names_read |= names & global_settings.RELEVANT_NAMES
+        self._summary.names_read |= names & global_settings.RELEVANT_NAMES
 
-        # Analyzing the bytecode is slow, so do it only if the code may use files or `os.environ`.
         uses_environment = not ENVIRONMENT_ACCESSORS.isdisjoint(names)
         if has_file_names or uses_environment or _may_build_paths(function, names):
-            analysis = analyze(function.__code__)
-            summary.strings |= analysis.strings
-            summary.names_read |= analysis.names_read
+            self._record_all_strings_and_names(function.__code__)
         return description
+
+    def _record_all_strings_and_names(self, code: CodeType) -> None:
+        """Record whatever may name a file or an environment variable. This analysis is slow."""
+        analysis = analyze(code)
+        self._summary.strings |= analysis.strings
+        self._summary.names_read |= analysis.names_read
 
     def _record_globals_and_computed_imports(self, function: FunctionType, names: set[str]) -> None:
         """Record what a function may use outside itself, judging by the names in its code."""
@@ -610,16 +629,32 @@ class _Summarizer:
         This also adds checks that fail if any of them is replaced later. ``names`` holds the names
         that occur in the function's code.
         """
+        return {
+            **self._watch_function_attributes(function, names),
+            **self._watch_closure(function),
+            **self._watch_defaults(function),
+        }
+
+    def _watch_function_attributes(self, function: FunctionType, names: set[str]) -> dict[str, Any]:
+        """Return a function's attributes, and notice if any is replaced or added."""
         values = dict(vars(function))
         may_set_own_attribute = function.__name__ in names  # as in ``load.cache = {}``
         if values or may_set_own_attribute:
             self._guards.watch_contents(vars(function).values())
+        return values
 
+    def _watch_closure(self, function: FunctionType) -> dict[str, Any]:
+        """Return a function's closure variables, and notice if any is assigned."""
+        values = {}
         for name, cell in closure_cells(function).items():
             if name != "__class__":  # Python adds that one for `super`
                 values[name] = cell_content(cell)
                 self._guards.expect(partial(cell_content, cell), values[name])
+        return values
 
+    def _watch_defaults(self, function: FunctionType) -> dict[str, Any]:
+        """Return a function's defaults, and notice if the positional ones are replaced."""
+        values: dict[str, Any] = {}
         if function.__defaults__:
             values["defaults"] = self._guards.watch_attribute(function, "__defaults__")
         if function.__kwdefaults__:
@@ -681,11 +716,25 @@ class _Summarizer:
 # --- the globals that code mentions -------------------------------------------------------------
 
 
-class _ModuleToSearch(NamedTuple):
-    """A module's globals, and whether code may read even those that it does not name."""
+class _ModuleQueue:
+    """Yields the globals of one module, and then those of each module that is added meanwhile."""
 
-    namespace: dict[str, Any]
-    may_read_all: bool
+    def __init__(self, first_namespace: dict[str, Any], guards: Guards) -> None:
+        self._namespaces = deque([first_namespace])
+        self._seen_ids = {id(first_namespace)}
+        self._guards = guards
+
+    def __iter__(self) -> Iterator[dict[str, Any]]:
+        while self._namespaces:
+            yield self._namespaces.popleft()
+
+    def add(self, module: ModuleType, *, held_by: Global) -> None:
+        """Queue a module if it is new, and check later that the global still holds it."""
+        namespace = globals_in(module)
+        if id(namespace) not in self._seen_ids:
+            self._seen_ids.add(id(namespace))
+            self._guards.expect(partial(read_global, held_by.namespace, held_by.name), module)
+            self._namespaces.append(namespace)
 
 
 def find_imported_globals(
@@ -753,28 +802,19 @@ def find_all_globals(namespace: dict[str, Any], guards: Guards) -> dict[str, Glo
     ``guards`` receives checks that fail if a module later gains a global, or is replaced.
     """
     variables = {}
-    visited_ids = {id(namespace)}
-    queue = deque([namespace])
-
-    while queue:
-        module_globals = queue.popleft()
+    modules = _ModuleQueue(namespace, guards)
+    for module_globals in modules:
         guards.watch_contents(module_globals)
         module = module_name(module_globals)
-        for name in list(module_globals):
-            if name.endswith("__"):  # such as ``__doc__``
-                continue
 
+        ordinary_names = [name for name in list(module_globals) if not name.endswith("__")]
+        for name in ordinary_names:
+            variable = Global(module_globals, name, module)
             value = _read_and_watch_if_lazy(module_globals, name, guards)
-            if not _is_user_module(value):
-                variables[f"{module}.{name}"] = Global(module_globals, name, module)
-                continue
-
-            # The global is another module of the user's, so search that module too.
-            other_globals = globals_in(value)
-            if id(other_globals) not in visited_ids:
-                visited_ids.add(id(other_globals))
-                guards.expect(partial(read_global, module_globals, name), value)
-                queue.append(other_globals)
+            if _is_user_module(value):
+                modules.add(value, held_by=variable)
+            else:
+                variables[f"{module}.{name}"] = variable
     return variables
 
 
@@ -792,26 +832,19 @@ def find_globals(
         guards: Receives checks that fail if one of those modules is replaced later.
     """
     variables = {}
-    visited_ids = {id(namespace)}
-    # Code that calls ``globals()`` may read even the globals that it does not name.
-    queue = deque([_ModuleToSearch(namespace, may_read_all="globals" in names)])
+    modules = _ModuleQueue(namespace, guards)
+    for module_globals in modules:
+        module = module_name(module_globals)
+        is_own_module = module_globals is namespace
+        may_read_all = _may_read_all_of(module_globals, names, is_own_module=is_own_module)
 
-    while queue:
-        module = queue.popleft()
-        prefix = module_name(module.namespace)
-
-        for name, value in _readable_globals(module, names, guards):
+        readable = _readable_globals(module_globals, names, guards, may_read_all=may_read_all)
+        for name, value in readable:
+            variable = Global(module_globals, name, module)
             if not _is_user_module(value):
-                variables[f"{prefix}.{name}"] = Global(module.namespace, name, prefix)
-                continue
-
-            # The global is another module of the user's. Search it if the code names it.
-            other_namespace = globals_in(value)
-            if name in names and id(other_namespace) not in visited_ids:
-                visited_ids.add(id(other_namespace))
-                guards.expect(partial(read_global, module.namespace, name), value)
-                may_read_all = _may_read_all_of(other_namespace, names)
-                queue.append(_ModuleToSearch(other_namespace, may_read_all))
+                variables[f"{module}.{name}"] = variable
+            elif name in names:
+                modules.add(value, held_by=variable)
     return variables
 
 
@@ -819,31 +852,32 @@ def _is_user_module(value: Any) -> bool:
     return issubclass(type(value), ModuleType) and user_package_of(value) is not None
 
 
-def _may_read_all_of(namespace: dict[str, Any], names: Collection[str]) -> bool:
-    """Return whether code with these names passes a module on, or computes names to read in it."""
+def _may_read_all_of(
+    namespace: dict[str, Any], names: Collection[str], *, is_own_module: bool
+) -> bool:
+    """Return whether code with these names may read even the globals that it does not name."""
+    if is_own_module:
+        return "globals" in names
+
+    # The code may pass the other module on, or compute the names to read in it.
     mentions_no_global = namespace.keys().isdisjoint(names)
     return mentions_no_global or not _COMPUTED_ACCESS.isdisjoint(names)
 
 
 def _readable_globals(
-    module: _ModuleToSearch, names: Collection[str], guards: Guards
+    namespace: dict[str, Any], names: Collection[str], guards: Guards, *, may_read_all: bool
 ) -> Iterator[tuple[str, Any]]:
     """Yield the name and value of each global in one module that a function may read.
 
     Args:
-        module: The module's globals, and whether the function may read even those that it does not
-            name, as through ``globals()``.
+        namespace: The module's globals.
         names: The names that occur in the function's code.
         guards: Receives a check that fails if the function could read a newly added global.
+        may_read_all: Whether it may read globals that it does not name, as through ``globals()``.
     """
-    namespace = module.namespace
-    if module.may_read_all:
+    if may_read_all:
         guards.watch_contents(namespace)
-        candidates: Collection[str] = list(namespace)
-    else:
-        candidates = [
-            name for name in names if name in namespace or pending_import_of(namespace, name)
-        ]
+    candidates = list(namespace) if may_read_all else _globals_among(names, namespace)
 
     is_package = "__path__" in namespace
     for name in candidates:
@@ -852,9 +886,14 @@ def _readable_globals(
 
         # A package exports very many functions, so take only those that the code names.
         value = _read_and_watch_if_lazy(namespace, name, guards)
-        if is_package and callable(value) and name not in names:
-            continue
-        yield name, value
+        is_unused_export = is_package and callable(value) and name not in names
+        if not is_unused_export:
+            yield name, value
+
+
+def _globals_among(names: Collection[str], namespace: dict[str, Any]) -> list[str]:
+    """Return the names that are globals of a module, or will be after a ``lazy import``."""
+    return [name for name in names if name in namespace or pending_import_of(namespace, name)]
 
 
 def _read_and_watch_if_lazy(namespace: dict[str, Any], name: str, guards: Guards) -> Any:
@@ -928,6 +967,11 @@ def _is_private_data_bookkeeping(cls: type, name: str) -> bool:
 
 def _is_empty_collection(value: Any) -> bool:
     return type(value) in _COLLECTIONS and not value
+
+
+def _without_empty_values(entries: list[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
+    """Drop the empty entries that merely reading a defaultdict adds, to keep its hash stable."""
+    return [(key, value) for key, value in entries if not _is_empty_collection(value)]
 
 
 def _is_method_or_descriptor(value: Any) -> bool:

@@ -50,13 +50,13 @@ def bookkeeping_attributes(value: Any, use: Use) -> set[str]:
     if data_uses is None:
         return set()  # the method has effects outside the object
 
-    # Look for updates such as ``self.total += cost`` or ``self.log.append(cost)``.
-    updated = {
-        first_member_of(data_use)
-        for data_use in data_uses
-        if data_use.access is Access.WRITE or data_use.attribute_path[-1] in WRITE_ONLY_METHODS
-    }
+    updated = {first_member_of(data_use) for data_use in data_uses if _is_update(data_use)}
     return updated.intersection(attributes(value))
+
+
+def _is_update(use: Use) -> bool:
+    """Return whether a use is like ``self.total += cost`` or ``self.log.append(cost)``."""
+    return use.access is Access.WRITE or use.attribute_path[-1] in WRITE_ONLY_METHODS
 
 
 def _data_used_by_methods(instance: Any, method_names: list[str]) -> list[Use] | None:
@@ -81,7 +81,8 @@ def _data_used_by_methods(instance: Any, method_names: list[str]) -> list[Use] |
 
         for use in uses_of_self:
             member_name = first_member_of(use)
-            if _is_builtin_data_or_logger(static_attribute(instance, (member_name,))):
+            member = static_attribute(instance, (member_name,))
+            if _is_builtin_data_or_logger(member):
                 data_uses.append(use)
             elif member_name not in seen_methods:
                 # Whatever is not data is taken for a method, and must pass the same test.
@@ -112,25 +113,31 @@ def _uses_of_self(method: Any) -> list[Use] | None:
 
     Return None if the method may affect anything other than its own object.
     """
-    if type(method) is not FunctionType:
-        return None
-    code = method.__code__
-    has_self = code.co_argcount > 0
-    may_change_closure = bool(method.__closure__)
-    if not has_self or may_change_closure or _may_pass_data_to_caller(code):
+    if type(method) is not FunctionType or not _may_be_self_contained(method):
         return None
 
-    self_name = code.co_varnames[0]
+    self_name = method.__code__.co_varnames[0]
     uses_of_self = []
-    for use in analyze(code).uses:
-        # ``self.log.append`` changes the object's own list. A longer chain, such as
-        # ``self.owner.log.append``, may change some other object.
-        stays_within_object = use.name == self_name and len(use.attribute_path) <= 2
-        if stays_within_object:
+    for use in analyze(method.__code__).uses:
+        if _stays_within_object(use, self_name):
             uses_of_self.append(use)
         elif not _is_harmless(use, method):
             return None
     return uses_of_self
+
+
+def _may_be_self_contained(method: FunctionType) -> bool:
+    """Return whether a method takes ``self``, has no closure, and gives its caller nothing."""
+    has_self = method.__code__.co_argcount > 0
+    return has_self and not method.__closure__ and not _may_pass_data_to_caller(method.__code__)
+
+
+def _stays_within_object(use: Use, self_name: str) -> bool:
+    """Return whether a use touches only the object's own data, as ``self.log.append`` does.
+
+    A longer chain, such as ``self.owner.log.append``, may change some other object.
+    """
+    return use.name == self_name and len(use.attribute_path) <= 2
 
 
 def _is_harmless(use: Use, method: FunctionType) -> bool:
@@ -140,13 +147,16 @@ def _is_harmless(use: Use, method: FunctionType) -> bool:
         return not use.is_global and not use.assigned_part
     if use.is_global:
         return _is_harmless_global(read_global(method.__globals__, use.name, MISSING), use)
+    return not _may_change_local(use, method.__code__)
 
-    # The variable is an argument or another local. ``usage.tokens``, ``usage[key]`` and
-    # ``usage.get(key)`` only read it. Any other method, such as ``usage.clear()``, may change it.
+
+def _may_change_local(use: Use, code: CodeType) -> bool:
+    """Return whether a use calls a method of a local variable, as ``usage.clear()`` does.
+
+    ``usage.tokens``, ``usage[key]`` and ``usage.get(key)`` only read the variable.
+    """
     members_used = set(use.attribute_path) - {SUBSCRIPT, "get"}
-    called_methods = _called_methods(method.__code__)
-    calls_method = any(member in called_methods for member in members_used)
-    return not calls_method
+    return not members_used.isdisjoint(_called_methods(code))
 
 
 def _is_harmless_global(value: Any, use: Use) -> bool:
@@ -171,18 +181,13 @@ def _may_pass_data_to_caller(code: CodeType) -> bool:
     if is_generator:
         return True
 
-    for previous, current in pairwise(_instructions(code)):
-        if current.opname == "RAISE_VARARGS":
-            return True
-        if _returns_value(previous, current) or _calls_local_variable(previous, current):
-            return True
-
-        # If ``rows`` is an argument, ``rows += [self.total]`` changes the caller's list. That
-        # compiles to the operator "+=", followed by a store into the local variable.
-        updates_local_in_place = previous.argrepr in ("+=", "|=") and "STORE_FAST" in current.opname
-        if updates_local_in_place:
-            return True
-    return False
+    return any(
+        current.opname == "RAISE_VARARGS"
+        or _returns_value(previous, current)
+        or _calls_local_variable(previous, current)
+        or _updates_local_in_place(previous, current)
+        for previous, current in pairwise(_instructions(code))
+    )
 
 
 def _returns_value(previous: dis.Instruction, current: dis.Instruction) -> bool:
@@ -197,6 +202,14 @@ def _calls_local_variable(previous: dis.Instruction, current: dis.Instruction) -
     """Return whether two instructions prepare the call of a local variable, such as a callback."""
     # A call needs a NULL on the stack above the callable.
     return current.opname == "PUSH_NULL" and previous.opname.startswith(_LOCAL_LOADS)
+
+
+def _updates_local_in_place(previous: dis.Instruction, current: dis.Instruction) -> bool:
+    """Return whether two instructions apply ``+=`` or ``|=`` to a local variable.
+
+    If ``rows`` is an argument, ``rows += [self.total]`` changes the caller's list.
+    """
+    return previous.argrepr in ("+=", "|=") and "STORE_FAST" in current.opname
 
 
 @lru_cache(MAX_CLASSES)

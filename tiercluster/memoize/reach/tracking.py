@@ -126,6 +126,11 @@ class Context(NamedTuple):
     if_unhashable: IfUnhashable
     tracking: Tracking
 
+    @property
+    def is_inside_library_object(self) -> bool:
+        """Whether the variable is a library's internal state, as only that has ``IGNORE``."""
+        return self.if_unhashable is IfUnhashable.IGNORE
+
     def reporting_if_unhashable(self) -> Context:
         return Context(IfUnhashable.REPORT, self.tracking)
 

@@ -135,17 +135,26 @@ def input_attributes_of(value: Any, use: Use) -> list[str]:
     runs its initializer in each worker.
     """
     names = []
-    may_be_iterated = not use.attribute_path  # ``for x in bar``, as opposed to ``bar.update()``
-    if may_be_iterated and derives_from(type(value), "tqdm.std:tqdm"):
+    if _may_iterate_progress_bar(value, use):
         names.append("iterable")
-
-    is_pool = any(derives_from(type(value), pool_class) for pool_class in _POOL_CLASSES)
-    if is_pool:
-        if static_attribute(value, (_WORKER_CONTEXT,)) is MISSING:
-            names += ["_initializer", "_initargs"]
-        else:
-            names.append(_WORKER_CONTEXT)  # this holds the other two
+    if _is_pool(value):
+        names += _initializer_attributes_of(value)
     return names
+
+
+def _may_iterate_progress_bar(value: Any, use: Use) -> bool:
+    """Return whether a use may be ``for x in bar``, as opposed to ``bar.update()``."""
+    return not use.attribute_path and derives_from(type(value), "tqdm.std:tqdm")
+
+
+def _is_pool(value: Any) -> bool:
+    return any(derives_from(type(value), pool_class) for pool_class in _POOL_CLASSES)
+
+
+def _initializer_attributes_of(pool: Any) -> list[str]:
+    """Return the attributes in which a pool keeps its initializer, and the arguments for that."""
+    has_worker_context = static_attribute(pool, (_WORKER_CONTEXT,)) is not MISSING
+    return [_WORKER_CONTEXT] if has_worker_context else ["_initializer", "_initargs"]
 
 
 # --- computed names -----------------------------------------------------------------------------
@@ -188,8 +197,12 @@ def is_write_only(value: Any, use: Use) -> bool:
     if not use.attribute_path or use.attribute_path[-1] not in WRITE_ONLY_METHODS:
         return False
 
-    # A method such as ``append`` only writes if it belongs to a built-in container. On another
-    # object it may do anything, so find the object that receives the call.
+    # On anything but a built-in container, a method such as ``append`` may do more than write.
+    return _calls_method_of_container(value, use)
+
+
+def _calls_method_of_container(value: Any, use: Use) -> bool:
+    """Return whether a built-in container receives a call such as ``stats.calls.append(x)``."""
     path_to_receiver = use.attribute_path[:-1]
     if path_to_receiver == (SUBSCRIPT,) and type(value) in (dict, defaultdict):
         # In ``calls[name].append(x)``, any value of the dict may be the receiver.
@@ -205,15 +218,21 @@ def may_change(value: Any, use: Use) -> bool:
         return True
     if not use.attribute_path:  # ``model(x)`` or ``train(model)``
         return _may_change_when_called_or_passed(value)
-
-    # On a built-in container, indexing and methods such as ``get`` are known to only read.
-    last_member = use.attribute_path[-1]
-    if type(value) in CONTAINERS and last_member in (SUBSCRIPT, *_READ_ONLY_METHODS):
+    if _only_reads_container(value, use.attribute_path):
         return False
+    return _may_call_method(value, use.attribute_path)
 
+
+def _only_reads_container(value: Any, path: Sequence[str]) -> bool:
+    """Return whether a use of a built-in container ends in indexing or a method like ``get``."""
+    return type(value) in CONTAINERS and path[-1] in (SUBSCRIPT, *_READ_ONLY_METHODS)
+
+
+def _may_call_method(value: Any, path: Sequence[str]) -> bool:
+    """Return whether a chain of attributes and items may run a method or a property."""
     # In ``models[name].fit``, the class of the item is unknown, so ``fit`` may be a method.
-    uses_member_of_item = SUBSCRIPT in use.attribute_path and last_member != SUBSCRIPT
-    return uses_member_of_item or _passes_through_method(value, use.attribute_path)
+    uses_member_of_item = SUBSCRIPT in path and path[-1] != SUBSCRIPT
+    return uses_member_of_item or _passes_through_method(value, path)
 
 
 def _may_change_when_called_or_passed(value: Any) -> bool:
@@ -260,6 +279,15 @@ class WrittenParts:
     is_whole: bool = False
     attributes: set[str] = field(default_factory=set)
 
+    def add(self, use: Use) -> None:
+        """Record the part that a use changes, such as "calls" for ``stats.calls += 1``."""
+        member = first_member_of(use)
+        is_attribute = bool(member) and member != SUBSCRIPT
+        if is_attribute:
+            self.attributes.add(member)
+        else:
+            self.is_whole = True
+
 
 def written_closure_parts(
     analysis: CodeAnalysis, closure: Mapping[str, Any]
@@ -272,16 +300,9 @@ def written_closure_parts(
     written = {name: WrittenParts(is_whole=True) for name in analysis.assigned_closure_variables}
 
     for use in analysis.uses:
-        if use.is_global or not _may_change_closure_value(use, closure.get(use.name)):
-            continue
-
-        parts = written.setdefault(use.name, WrittenParts())
-        member = first_member_of(use)
-        is_attribute = bool(member) and member != SUBSCRIPT
-        if is_attribute:
-            parts.attributes.add(member)
-        else:
-            parts.is_whole = True
+        if not use.is_global and _may_change_closure_value(use, closure.get(use.name)):
+            parts = written.setdefault(use.name, WrittenParts())
+            parts.add(use)
     return written
 
 

@@ -398,11 +398,15 @@ class VariableHasher(Hasher):
         elif library_name(cls) == "numpy.ndarray":
             self._require_rehashing()
         elif is_record(cls):  # a plain data object, such as a dataclass
-            for record in group:
-                can_be_watched = self._watch_attributes(record)
-                if not can_be_watched:
-                    self._handle_unwatchable_part()
-                    break
+            self._watch_records(group)
+
+    def _watch_records(self, records: list[Any]) -> None:
+        """Watch the attributes of plain data objects, until one turns out to be unwatchable."""
+        for record in records:
+            can_be_watched = self._watch_attributes(record)
+            if not can_be_watched:
+                self._handle_unwatchable_part()
+                return
 
     def _watch_builtin_containers(self, containers: list[Any]) -> None:
         """Watch the items of many plain lists, sets and dicts at once."""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, NamedTuple
 
-from tiercluster.memoize.hashing.constants import DECLARED_CONSTANTS
+from tiercluster.memoize.hashing.constants import DECLARED_CONSTANTS, Constant
 from tiercluster.memoize.hashing.fingerprints import HashBy, Scope
 from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.reach.guards import Guards, WeakGuards
@@ -50,29 +50,36 @@ def add_guards(guards: Guards, hashed: HashedValue, options: HashOptions) -> Non
     Each call of the cached function runs these checks. While they pass, it reuses the hash.
     """
     hasher = hashed.hasher
-    getter = hashed.getter
+    constant = hasher.find_constant(hashed.value)  # the user's promise that it will not change
 
-    constant = hasher.find_constant(hashed.value)
     if constant and not constant.environment_variables:
-        # The user has promised with `constant` that the value will not change, and no environment
-        # variable affects it. So only check that the variable still holds that value.
-        guards.expect(lambda: DECLARED_CONSTANTS.get(id(getter())), constant)
+        _add_constant_guard(guards, hashed.getter, constant)
     elif hasher.needs_rehashing:
-        # Some values, such as arrays, change in place. Only hashing them again detects that.
-        new_hasher = options.factory_for(UnguardedHasher)
-        is_unchanged = partial(_has_digest, new_hasher, getter, hashed.digest)
-        guards.expect(is_unchanged, value=True)
+        _add_rehashing_guard(guards, hashed, options)
     elif hasher.has_constant:
-        # A part of the value is declared constant, so it is probably large. Ordinary guards would
-        # keep it in memory after the program has dropped it.
         _add_discardable_guards(guards, hashed, options)
     else:
-        # The usual case: check that the variable and its containers hold the same objects.
         _add_identity_guards(guards, hashed)
 
 
+def _add_constant_guard(guards: Guards, getter: Callable[[], Any], constant: Constant) -> None:
+    """Add a guard that a variable still holds a value that the user declared with `constant`."""
+    guards.expect(lambda: DECLARED_CONSTANTS.get(id(getter())), constant)
+
+
+def _add_rehashing_guard(guards: Guards, hashed: HashedValue, options: HashOptions) -> None:
+    """Add a guard that hashes a value again. Nothing else detects a change inside an array."""
+    new_hasher = options.factory_for(UnguardedHasher)
+    is_unchanged = partial(_has_digest, new_hasher, hashed.getter, hashed.digest)
+    guards.expect(is_unchanged, value=True)
+
+
 def _add_discardable_guards(guards: Guards, hashed: HashedValue, options: HashOptions) -> None:
-    """Add guards that the garbage collector may drop, and that are then recreated."""
+    """Add guards that the garbage collector may drop, and that are then recreated.
+
+    A value with a part that is declared constant is probably large. Ordinary guards would keep it
+    in memory after the program has dropped it.
+    """
     reselect = hashed.selection.repeat if hashed.selection else None
     renew = partial(_renew_guards, options, hashed.getter, reselect, hashed.digest)
     guards.expect(WeakGuards(renew).all_pass, value=True)
@@ -80,7 +87,6 @@ def _add_discardable_guards(guards: Guards, hashed: HashedValue, options: HashOp
 
 def _add_identity_guards(guards: Guards, hashed: HashedValue) -> None:
     """Add guards that a variable, and the containers in it, still hold the very same objects."""
-    # 1. The variable still holds the same value.
     if hashed.selection:
         # Only a part such as ``config.rate`` was hashed, so only that part has to stay the same.
         guards.extend(hashed.selection.guards)
@@ -88,17 +94,19 @@ def _add_identity_guards(guards: Guards, hashed: HashedValue) -> None:
         guards.expect(hashed.getter, hashed.value)
 
     content_guards = hashed.hasher.guards
-    if content_guards.is_empty:
-        return  # the value has no contents that can change
+    if not content_guards.is_empty:
+        _watch_for_constant_declaration(guards, hashed.value)
+        guards.extend(content_guards)
 
-    # 2. The value is not declared with `constant` later. Such a declaration makes the checks in
-    # step 3 needless. We want this guard to fail then, so that the next call picks cheaper guards.
-    get_declaration = partial(DECLARED_CONSTANTS.get, id(hashed.value))
+
+def _watch_for_constant_declaration(guards: Guards, value: Any) -> None:
+    """Add a guard that fails if the user later declares a value with `constant`.
+
+    Checking the value's contents is needless from then on, so the next call picks cheaper guards.
+    """
+    get_declaration = partial(DECLARED_CONSTANTS.get, id(value))
     current_declaration = get_declaration()
     guards.expect(get_declaration, current_declaration)
-
-    # 3. The containers and objects inside the value still have the same contents.
-    guards.extend(content_guards)
 
 
 def _has_digest(

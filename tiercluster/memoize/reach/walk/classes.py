@@ -54,14 +54,8 @@ class ClassAnalyzer:
         self._findings.definitions.classes.append(cls)
         self._findings.definitions.class_labels[id(cls)] = str(symbol)
 
-        bases = self._guards.watch_attribute(cls, "__bases__")  # notices a later replacement
-        metaclass = type(cls)
-        bases_and_fields = (metaclass, bases, declared_fields(cls))
-
-        # Notice if the program later adds a member, or changes the defaults of a named tuple.
-        self._guards.watch_contents(vars(cls))
-        if issubclass(cls, tuple):
-            self._guards.watch_attribute(cls.__new__, "__defaults__")
+        bases_and_fields = self._watch_bases_and_list_fields(cls)
+        self._watch_for_new_members(cls)
 
         self._introspection.add_metadata_if_read(symbol, cls, context)
         self._add_subclasses_if_read(symbol, cls, context)
@@ -72,6 +66,17 @@ class ClassAnalyzer:
         lenient = context.ignoring_unhashable()
         label = f"the definition of {symbol}"
         return self._variables.add_value(label, bases_and_fields, lenient, owner=cls)
+
+    def _watch_bases_and_list_fields(self, cls: type) -> tuple[Any, ...]:
+        """Return a class's metaclass, bases and fields, and notice if the bases are replaced."""
+        bases = self._guards.watch_attribute(cls, "__bases__")
+        return type(cls), bases, declared_fields(cls)
+
+    def _watch_for_new_members(self, cls: type) -> None:
+        """Notice if the program later adds a member, or changes the defaults of a named tuple."""
+        self._guards.watch_contents(vars(cls))
+        if issubclass(cls, tuple):
+            self._guards.watch_attribute(cls.__new__, "__defaults__")
 
     def _add_subclasses_if_read(self, symbol: Symbol, cls: type, context: Context) -> None:
         subclasses = VariableRef(
@@ -105,15 +110,25 @@ class ClassAnalyzer:
             # Notice if the program later replaces the member.
             self._guards.expect(partial(vars(cls).get, name), member)
 
-            content = unwrap_descriptor(member)  # for a property, its getter and setter
-            if base_libraries and is_library_name_table(cls, name, member):
-                # A library has built this dict, in an order that may differ between processes.
-                content = self._sorted_copy_of(member)
-
-            symbol = Symbol(SymbolKind.ATTRIBUTE, qualified_name)
-            get_content = partial(_return_unchanged, content)
-            variable = VariableRef(symbol, get_content, context, owner=cls, name=name)
+            content = self._content_to_hash(cls, name, member, base_libraries)
+            variable = VariableRef(
+                symbol=Symbol(SymbolKind.ATTRIBUTE, qualified_name),
+                getter=partial(_return_unchanged, content),
+                context=context,
+                owner=cls,
+                name=name,
+            )
             self._add_member(variable, member, base_libraries, field_libraries)
+
+    def _content_to_hash(
+        self, cls: type, name: str, member: Any, base_libraries: Collection[str]
+    ) -> Any:
+        """Return what to hash for a member. For a property, that is its getter and setter."""
+        content = unwrap_descriptor(member)
+        if base_libraries and is_library_name_table(cls, name, member):
+            # A library has built this dict, in an order that may differ between processes.
+            return self._sorted_copy_of(member)
+        return content
 
     def _sorted_copy_of(self, table: dict[str, Any]) -> dict[str, Any]:
         """Return a sorted copy of a dict, and add checks that notice a change of the original."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from types import CodeType, FunctionType
@@ -23,7 +23,13 @@ from tiercluster.memoize.code.writes import MUTATING_METHODS
 from tiercluster.memoize.hashing.states import peek_attribute
 from tiercluster.memoize.reach.findings import VariableRef
 from tiercluster.memoize.reach.string_references import imports_named_in
-from tiercluster.memoize.reach.tracking import INTROSPECTED, Context, IfUnhashable, Tracked
+from tiercluster.memoize.reach.tracking import (
+    INTROSPECTED,
+    Context,
+    IfUnhashable,
+    Tracked,
+    Tracking,
+)
 from tiercluster.memoize.reach.uses import (
     WrittenParts,
     can_read_any_variable,
@@ -69,20 +75,23 @@ class FunctionAnalyzer:
         ``label`` is the function's unique name within the key, and ``context`` has the options for
         hashing its variables.
         """
-        guards = self.state.guards
-        analysis = analyze(guards.watch_attribute(function, "__code__"))
-        if function.__closure__:
-            # The attribute is read-only, but IPython's ``%autoreload`` replaces it all the same.
-            guards.watch_attribute(function, "__closure__")
-
+        analysis = analyze(self._watch_code(function))
         if not is_user_code(function):
             return self._analyze_library_function(label, function, analysis, context)
 
-        if context.if_unhashable is IfUnhashable.IGNORE:
-            # This function was found inside a library's object, where we skip unhashable values
-            # silently. But its own variables are the user's, so report those again.
+        if context.is_inside_library_object:
+            # A library's unhashable values are skipped silently. But this function's variables are
+            # the user's, so report those again.
             context = context.reporting_if_unhashable()
         return self._analyze_user_function(label, function, analysis, context)
+
+    def _watch_code(self, function: FunctionType) -> CodeType:
+        """Return a function's code, and notice if that or its closure is replaced later."""
+        code: CodeType = self.state.guards.watch_attribute(function, "__code__")
+        if function.__closure__:
+            # The attribute is read-only, but IPython's ``%autoreload`` replaces it all the same.
+            self.state.guards.watch_attribute(function, "__closure__")
+        return code
 
     # --- the user's functions -------------------------------------------------------------------
 
@@ -103,22 +112,15 @@ class FunctionAnalyzer:
         self.state.budget.spend(self.state.current_package, analysis.size)
         self.state.findings.definitions.functions.append(function)
 
-        # For ``rates[country]``, all of ``rates`` is needed unless we will know ``country``.
         analysis = self._drop_lookups_with_unknown_keys(function, analysis)
-
         strings = self._record_reads_and_writes(label, function, analysis, context)
-
-        # Add the values that the function object itself holds.
-        self._add_defaults(label, function, context)
-        self._add_attributes_if_read(label, function, context)
-        self.introspection.add_metadata_if_read(label, function, context)
+        self._add_defaults_and_attributes(label, function, context)
         self.introspection.add_quoted_types_in_body(function, context)
 
         # The name can affect a result: pandas names a column after the function that fills it.
         function_name = self.state.guards.watch_attribute(function, "__name__")
         script_path = self._script_path(function)
 
-        # Add the variables that its code refers to.
         closure_labels = self._add_closure(label, function, analysis.uses, context)
         global_labels = self._add_globals(function, analysis, context)
         import_labels = self._add_imports(function, analysis, strings, context)
@@ -130,6 +132,14 @@ class FunctionAnalyzer:
             global_labels,
             import_labels,
         ]
+
+    def _add_defaults_and_attributes(
+        self, label: str, function: FunctionType, context: Context
+    ) -> None:
+        """Add the values that the function object itself holds, such as defaults, to the key."""
+        self._add_defaults(label, function, context)
+        self._add_attributes_if_read(label, function, context)
+        self.introspection.add_metadata_if_read(label, function, context)
 
     def _record_reads_and_writes(
         self, label: str, function: FunctionType, analysis: CodeAnalysis, context: Context
@@ -197,13 +207,9 @@ class FunctionAnalyzer:
         """
         findings = self.state.findings
         findings.names.possible_attributes |= analysis.possible_attribute_names
+        findings.names.possible_attributes.update(_attributes_read_indirectly(names))
         findings.names.read |= analysis.names_read
         findings.files.strings |= analysis.strings
-
-        # Some attributes are read indirectly. For example, `inspect.getdoc` reads ``__doc__``.
-        for attribute, accessor_names in INTROSPECTED.items():
-            if any(accessor in names for accessor in accessor_names):
-                findings.names.possible_attributes.add(attribute)
 
         if can_read_any_variable(analysis):  # for example, through `eval`
             self.partial_reads.code_can_read_any_variable = True
@@ -226,9 +232,7 @@ class FunctionAnalyzer:
         """Record what a function changes in place, as in ``memo[key] = 1`` or ``seen.add(key)``."""
         writes = self.state.findings.writes
         for use in analysis.uses:
-            calls_mutating_method = bool(use.attribute_path) and use.last_name in MUTATING_METHODS
-            is_mutation = use.access is Access.WRITE or calls_mutating_method
-            if not is_mutation:
+            if not _is_mutation(use):
                 continue
 
             # ``self.memo[key] = 1`` changes both ``self`` and ``memo``.
@@ -280,8 +284,7 @@ class FunctionAnalyzer:
         After ``predict = load_model(name)``, the closure holds the user's model. So an unhashable
         value is reported, unless we have found the function inside one of a library's own objects.
         """
-        is_inside_library_object = context.if_unhashable is IfUnhashable.IGNORE
-        if not is_inside_library_object:
+        if not context.is_inside_library_object:
             context = context.reporting_if_unhashable()
         return self._add_closure_without_state(label, function, analysis, context)
 
@@ -351,15 +354,14 @@ class FunctionAnalyzer:
                 continue  # the wrapper never changes this variable, so the caller hashes all of it
 
             for option in fixed_attributes_of(value, written_parts[name]):
-                self.state.record_possible_write(option)  # in case the library changes it after all
-                variable = VariableRef(
-                    symbol=Symbol(SymbolKind.OPTION, f"{name}.{option} of {label}"),
-                    getter=partial(peek_attribute, value, option, MISSING),
-                    context=context,
-                    owner=value,
-                    name=option,
-                )
-                self.variables.add(variable)
+                symbol = Symbol(SymbolKind.OPTION, f"{name}.{option} of {label}")
+                self._add_option(symbol, owner=value, option=option, context=context)
+
+    def _add_option(self, symbol: Symbol, owner: Any, option: str, context: Context) -> None:
+        """Add one attribute of a decorator's object, such as a limit, to the cache key."""
+        self.state.record_possible_write(option)  # in case the library changes it after all
+        getter = partial(peek_attribute, owner, option, MISSING)
+        self.variables.add(VariableRef(symbol, getter, context, owner=owner, name=option))
 
     # --- cached functions -----------------------------------------------------------------------
 
@@ -391,25 +393,24 @@ class FunctionAnalyzer:
         results. ``owner`` is the cached function that has these options, and ``label`` is its name
         in the key.
         """
-        # Keep ``depends_on`` itself too, because each call has to evaluate it.
+        self._record_dependency(context.tracking)
+
+        hash_by_code = _code_of_hash_rules(context.tracking)
         depends_on = context.tracking.depends_on
-        dependencies = self.state.findings.dependencies
-        if depends_on is not None and depends_on not in dependencies:
-            dependencies.append(depends_on)
-
-        # For a ``hash_by`` function, the bytecode is enough. Any variables that it reads show in
-        # its result, which is part of each key anyway.
-        hash_rules = context.tracking.decorator_hash_rules
-        hash_by_code = [getattr(rule, "__code__", rule) for rule in hash_rules]
         depends_on_code = depends_on.code if depends_on is not None else None
-
         if hash_by_code or depends_on_code:
             self.variables.add_value(
-                f"the functions in {label}",
-                (hash_by_code, depends_on_code),
-                context.ignoring_unhashable(),
+                label=f"the functions in {label}",
+                value=(hash_by_code, depends_on_code),
+                context=context.ignoring_unhashable(),
                 owner=owner,
             )
+
+    def _record_dependency(self, options: Tracking) -> None:
+        """Record a decorator's ``depends_on`` option, which each call has to evaluate."""
+        dependencies = self.state.findings.dependencies
+        if options.depends_on is not None and options.depends_on not in dependencies:
+            dependencies.append(options.depends_on)
 
     # --- the values that any function holds -----------------------------------------------------
 
@@ -440,9 +441,8 @@ class FunctionAnalyzer:
                 owner=cell,
                 name=name,
             )
-            for use in uses:
-                if use.name == name and not use.is_global:
-                    variable_labels.append(self.references.add_use(variable, use))
+            uses_of_variable = [use for use in uses if use.name == name and not use.is_global]
+            variable_labels += [self.references.add_use(variable, use) for use in uses_of_variable]
         return variable_labels
 
     def _add_defaults(self, label: str, function: FunctionType, context: Context) -> None:
@@ -450,11 +450,7 @@ class FunctionAnalyzer:
 
         ``label`` is the function's name in the key, and ``context`` has the user's options.
         """
-        # The ``untracked`` option applies to all functions, and ``ignore`` only to the cached one.
-        excluded_names = context.tracking.untracked
-        if function is self.state.cached_function:
-            excluded_names = excluded_names | self.state.origin.tracking.ignored
-
+        excluded_names = self._excluded_parameters(function, context)
         default_context = self._context_for_defaults(function, context)
         defaults = self._watch_defaults(function)
         for name in sorted(defaults.keys() - excluded_names):
@@ -467,6 +463,13 @@ class FunctionAnalyzer:
                 is_append_only=name in log_parameters(function),  # a log file is not an input
             )
             self.variables.add(variable)
+
+    def _excluded_parameters(self, function: FunctionType, context: Context) -> frozenset[str]:
+        """Return the names of the parameters that the user wants to keep out of the key."""
+        # The ``untracked`` option applies to all functions, and ``ignore`` only to the cached one.
+        if function is self.state.cached_function:
+            return context.tracking.untracked | self.state.origin.tracking.ignored
+        return context.tracking.untracked
 
     def _context_for_defaults(self, function: FunctionType, context: Context) -> Context:
         """Let an unhashable default value be reported instead of raised, where that is safe."""
@@ -481,22 +484,29 @@ class FunctionAnalyzer:
 
     def _watch_defaults(self, function: FunctionType) -> dict[str, Any]:
         """Return a function's defaults by parameter name, and watch them for replacement."""
-        guards = self.state.guards
+        return self._watch_positional_defaults(function) | self._watch_keyword_defaults(function)
+
+    def _watch_positional_defaults(self, function: FunctionType) -> dict[str, Any]:
+        """Return and watch the defaults of the parameters that can be passed by position."""
         code = function.__code__
-        defaults: dict[str, Any] = {}
+        if not code.co_argcount:
+            return {}
 
-        if code.co_argcount:
-            values = guards.watch_attribute(function, "__defaults__") or ()
-            names = code.co_varnames[: code.co_argcount]
-            # Only the last parameters have defaults, so pair them up from the end.
-            defaults.update(zip(reversed(names), reversed(values), strict=False))
+        values = self.state.guards.watch_attribute(function, "__defaults__") or ()
+        names = code.co_varnames[: code.co_argcount]
+        # Only the last parameters have defaults, so pair them up from the end.
+        return dict(zip(reversed(names), reversed(values), strict=False))
 
-        if code.co_kwonlyargcount:
-            keyword_defaults = guards.watch_attribute(function, "__kwdefaults__")
-            if keyword_defaults:
-                guards.watch_contents(keyword_defaults.values())
-                defaults.update(keyword_defaults)
-        return defaults
+    def _watch_keyword_defaults(self, function: FunctionType) -> dict[str, Any]:
+        """Return and watch the defaults of the keyword-only parameters."""
+        if not function.__code__.co_kwonlyargcount:
+            return {}
+
+        defaults = self.state.guards.watch_attribute(function, "__kwdefaults__")
+        if not defaults:
+            return {}
+        self.state.guards.watch_contents(defaults.values())
+        return dict(defaults)
 
     def _add_attributes_if_read(self, label: str, function: Any, context: Context) -> None:
         """Add the attributes of a function object to the cache key, if some code reads them.
@@ -510,8 +520,8 @@ class FunctionAnalyzer:
         # Include the attributes that the function will only give itself once it runs.
         names = {*attributes, *_attributes_set_by_itself(function)}
         for name in sorted(names - context.tracking.untracked):
-            if is_special(name) and name != "__wrapped__":
-                continue  # metadata, such as ``__signature__``
+            if _is_metadata(name):
+                continue
             variable = VariableRef(
                 symbol=Symbol(SymbolKind.ATTRIBUTE, f"{name} of {label}"),
                 getter=partial(attributes.get, name, MISSING),
@@ -522,22 +532,49 @@ class FunctionAnalyzer:
             self.state.defer_until_read(name, partial(self.variables.add, variable))
 
 
+def _is_metadata(attribute: str) -> bool:
+    """Return whether an attribute only describes its function, as ``__signature__`` does."""
+    return is_special(attribute) and attribute != "__wrapped__"
+
+
+def _is_mutation(use: Use) -> bool:
+    """Return whether a use changes a value, like ``memo[key] = 1`` or ``seen.add(key)``."""
+    calls_mutating_method = bool(use.attribute_path) and use.last_name in MUTATING_METHODS
+    return use.access is Access.WRITE or calls_mutating_method
+
+
+def _attributes_read_indirectly(names: frozenset[str]) -> list[str]:
+    """Return the attributes that code with these names reads, as ``getdoc`` reads ``__doc__``."""
+    return [
+        attribute
+        for attribute, accessor_names in INTROSPECTED.items()
+        if any(accessor in names for accessor in accessor_names)
+    ]
+
+
+def _code_of_hash_rules(options: Tracking) -> list[Any]:
+    """Return the bytecode of each function in a decorator's ``hash_by`` option.
+
+    The bytecode is enough to hash. Any variables that such a function reads show in its result,
+    which is part of each key anyway.
+    """
+    return [getattr(rule, "__code__", rule) for rule in options.decorator_hash_rules]
+
+
 def _reads_module_name(code: CodeType) -> bool:
     """Return whether code reads ``__name__`` for any purpose but to get its logger."""
-
-    def is_module_name(use: Use) -> bool:
-        return use.is_global and use.name == "__name__"
-
-    if not any(map(is_module_name, analyze(code).uses)):
+    if not _includes_module_name(analyze(code).uses):
         return False
 
     # ``logging.getLogger(__name__)`` cannot affect a result, so look at each statement.
-    readers = [
-        statement for statement in statements_of(code) if any(map(is_module_name, statement.uses))
-    ]
-    if not readers:
+    statements = [each for each in statements_of(code) if _includes_module_name(each.uses)]
+    if not statements:
         return True  # a nested function reads it, and we do not look at its statements
-    return any("getLogger" not in statement.names_read for statement in readers)
+    return any("getLogger" not in statement.names_read for statement in statements)
+
+
+def _includes_module_name(uses: Iterable[Use]) -> bool:
+    return any(use.is_global and use.name == "__name__" for use in uses)
 
 
 def _context_for_callee(callee: Tracked, caller_context: Context) -> Context:

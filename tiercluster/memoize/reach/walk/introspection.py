@@ -91,6 +91,19 @@ def _may_be_quoted_type(text: str, namespace: dict[str, Any]) -> bool:
     return "[" in text or any(issubclass(type(each), type) or _is_alias(each) for each in values)
 
 
+def _quoted_types_in_inner_definitions(function: FunctionType) -> list[str]:
+    """Return strings like the "Order" of a ``def total(order: "Order")`` inside a function."""
+    strings = sorted(strings_in_nested_annotations(function.__code__))
+    return [text for text in strings if _may_be_quoted_type(text, function.__globals__)]
+
+
+def _global_aliases_used_by(function: FunctionType) -> list[Any]:
+    """Return the type aliases, such as ``list["Order"]``, in the globals that a function reads."""
+    global_uses = [use for use in analyze(function.__code__).uses if use.is_global]
+    values = [_value_of_global(function.__globals__, use) for use in global_uses]
+    return [value for value in values if _is_alias(value)]
+
+
 def _definition_of_alias(alias: Any, namespace: dict[str, Any]) -> _Hints:
     """Return what a type alias stands for. ``namespace`` has the globals where it is used."""
     if type(alias) is not TypeAliasType:
@@ -124,41 +137,40 @@ class Introspection:
         ``__doc__``, for example to build a prompt. We will know that only once all the code is
         analyzed, so the decision is deferred.
         """
-        for name in ("__doc__", "__annotations__"):
-            attribute = VariableRef(
-                symbol=Symbol(SymbolKind.OTHER, f"{name} of {label}"),
-                getter=partial(_read_metadata, definition, name),
-                context=context.reporting_if_unhashable(),
-                owner=definition,
-                name=name,
-            )
-            self._state.defer_until_read(name, partial(self._variables.add, attribute))
-
-        # An annotation in quotes, such as "Order", refers to a class that must be added as well.
+        self._add_attribute_if_read(label, definition, "__doc__", context)
+        self._add_attribute_if_read(label, definition, "__annotations__", context)
         if type(definition) is FunctionType:
-            add_quoted_types = partial(self._add_quoted_types_of, definition, context)
-            self._state.defer_until_read("__annotations__", add_quoted_types)
+            self._add_quoted_types_if_read(definition, context)
 
-            # A library may read the annotations too; `add_types_of_exposed_functions` decides.
-            self._unexposed_functions[definition] = context
+    def _add_attribute_if_read(
+        self, label: str, definition: Any, name: str, context: Context
+    ) -> None:
+        """Add an attribute such as ``__doc__`` to the key later, if some code reads it."""
+        attribute = VariableRef(
+            symbol=Symbol(SymbolKind.OTHER, f"{name} of {label}"),
+            getter=partial(_read_metadata, definition, name),
+            context=context.reporting_if_unhashable(),
+            owner=definition,
+            name=name,
+        )
+        self._state.defer_until_read(name, partial(self._variables.add, attribute))
+
+    def _add_quoted_types_if_read(self, function: FunctionType, context: Context) -> None:
+        """Add the class in an annotation such as "Order" later, if some code reads annotations."""
+        add_quoted_types = partial(self._add_quoted_types_of, function, context)
+        self._state.defer_until_read("__annotations__", add_quoted_types)
+
+        # A library may read the annotations too; `add_types_of_exposed_functions` decides.
+        self._unexposed_functions[function] = context
 
     def add_quoted_types_in_body(self, function: FunctionType, context: Context) -> None:
         """Add the quoted types in a function's inner definitions, and in the aliases that it uses.
 
         The names that are not quoted are in the function's code, like any other global.
         """
-        namespace = function.__globals__
-
-        # An inner definition such as ``def total(order: "Order")``.
-        strings = sorted(strings_in_nested_annotations(function.__code__))
-        hints = [text for text in strings if _may_be_quoted_type(text, namespace)]
-
-        # A global that the code reads, and that holds an alias such as ``list["Order"]``.
-        global_uses = [use for use in analyze(function.__code__).uses if use.is_global]
-        values = [_value_of_global(namespace, use) for use in global_uses]
-        hints += filter(_is_alias, values)
+        hints = [*_quoted_types_in_inner_definitions(function), *_global_aliases_used_by(function)]
         if hints:
-            self.add_quoted_types(namespace, hints, context)
+            self.add_quoted_types(function.__globals__, hints, context)
 
     def add_types_of_exposed_functions(self) -> None:
         """Add what a function's annotations name, if a library gets the function and may read them.
@@ -244,15 +256,20 @@ class Introspection:
                 continue
 
             if issubclass(type(named_type), type):
-                # Only the class goes into the key, and not the global that holds it. A worker
-                # process may lack that global, and must still derive the same key. The guard
-                # notices if the global is later given another value.
-                self._state.guards.expect(partial(namespace.get, use.name), global_value)
+                self._watch_without_hashing(namespace, use.name, global_value)
                 self._queue_class(named_type, context)
             elif get_args(named_type):  # an alias, such as ``Orders = list[Order]``
                 self._references.add_global(namespace, use, context)
                 aliases.append(named_type)
         return aliases
+
+    def _watch_without_hashing(self, namespace: dict[str, Any], name: str, value: Any) -> None:
+        """Notice if the global that leads to a quoted class is later given another value.
+
+        The global stays out of the key, because a worker process may lack it, and must still derive
+        the same key.
+        """
+        self._state.guards.expect(partial(namespace.get, name), value)
 
     def _add_named_values(
         self, namespace: dict[str, Any], hints: Collection[Any], context: Context

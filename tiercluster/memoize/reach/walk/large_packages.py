@@ -65,18 +65,21 @@ class LargePackages:
         """
         if not self._large_packages or definition is self._state.cached_function:
             return {}  # the cached function itself is always analyzed in full
+        return self._global_holding(definition) or self._globals_of_large_module(definition)
 
-        # A function or class is represented by the global that holds it.
+    def _global_holding(self, definition: Any) -> dict[str, Global]:
+        """Return the global that holds a function or class of a large package; empty for others."""
         variable = defining_global(definition)
         if variable and variable.package in self._large_packages:
             return {variable.qualified_name: variable}
-
-        # A module is represented by all of its globals. For a module, the walk has set
-        # ``current_package`` to the package that the module belongs to.
-        if self._state.current_package in self._large_packages:
-            module_globals = globals_in(definition)  # empty unless it is a module
-            return find_all_globals(module_globals, self._state.guards)
         return {}
+
+    def _globals_of_large_module(self, definition: Any) -> dict[str, Global]:
+        """Return all globals of the current definition, if it is a module of a large package."""
+        if self._state.current_package not in self._large_packages:
+            return {}
+        module_globals = globals_in(definition)  # empty unless it is a module
+        return find_all_globals(module_globals, self._state.guards)
 
     def summarize(self, variables: Mapping[str, Global], context: Context) -> None:
         """Add globals of large packages to the cache key, with all the globals that they lead to.
@@ -117,10 +120,7 @@ class LargePackages:
         if symbol in self._findings.summarized_globals:
             return {}  # it is already hashed
 
-        is_not_imported_yet = pending_import_of(variable.namespace, variable.name) is not None
-        if is_not_imported_yet or variable.package not in self._large_packages:
-            # A global outside the large packages gets the normal, full analysis. So does a lazy
-            # import that has no value to summarize yet.
+        if self._needs_full_analysis(variable):
             self._references.add_whole_global(variable.namespace, variable.name, context)
             return {}
 
@@ -129,6 +129,11 @@ class LargePackages:
 
         self._findings.summarized_globals.add(symbol)
         return self._add_summary(symbol, variable, context)
+
+    def _needs_full_analysis(self, variable: Global) -> bool:
+        """Return whether a global is outside the large packages, or has no value to summarize."""
+        is_pending_lazy_import = pending_import_of(variable.namespace, variable.name) is not None
+        return is_pending_lazy_import or variable.package not in self._large_packages
 
     def add_sources_and_guards(self) -> None:
         """Add the source files of all large packages, and one check for all their variables."""
@@ -149,20 +154,25 @@ class LargePackages:
             The other globals that its code mentions or imports, which the caller has to add too.
         """
         sources = self._add_source_files(variable.package)
+        summary = self._add_summary_to_key(symbol, variable, sources, context)
 
-        hash_variable = partial(self._hash_summary, symbol, variable, sources, context)
-        hashed = self._variables.hash_and_record(symbol, hash_variable, context)
-        self._variables.add_code_and_files_in(symbol, context)
-
-        # The summary also lists the files, settings and packages that the global's code may use.
-        summary = hashed.summary
-        assert summary is not None  # `_hash_summary` always provides one
         self._record_possible_inputs(summary, variable)
         for package in summary.imported_user_packages:
             self._add_source_files(package)
 
         imported_globals = find_imported_globals(summary, sources, self._findings.guards)
         return summary.mentioned_globals | imported_globals
+
+    def _add_summary_to_key(
+        self, symbol: Symbol, variable: Global, sources: PackageSources, context: Context
+    ) -> Summary:
+        """Put a global's rough hash into the key, with the other code and files in its value."""
+        hash_variable = partial(self._hash_summary, symbol, variable, sources, context)
+        hashed = self._variables.hash_and_record(symbol, hash_variable, context)
+        self._variables.add_code_and_files_in(symbol, context)
+
+        assert hashed.summary is not None  # `_hash_summary` always provides one
+        return hashed.summary
 
     def _record_possible_inputs(self, summary: Summary, variable: Global) -> None:
         """Record the strings, names and modules that show which files and libraries code uses."""
@@ -184,11 +194,7 @@ class LargePackages:
         the value, such as an array, is hashed in full here, and combined with the summary.
         """
         summary = summary_of(variable)
-
-        # Notice if the program later assigns a global, or changes something inside the value.
-        self._globals_to_watch |= summary.bindings
-        if not summary.guards.is_empty:
-            self._state.guards.extend(summary.guards)
+        self._watch_for_changes(summary)
 
         # Other code may hash the same global in full, so the summary needs an id of its own.
         variable_id = VariableId(id(variable.namespace), variable.name).for_part("summary")
@@ -202,6 +208,12 @@ class LargePackages:
         # Usually the summary covers everything, and its hash is the variable's.
         fingerprint = Fingerprint(summary.digest, summary.digest)
         return HashedVariable(variable_id, value_id=None, fingerprint=fingerprint, summary=summary)
+
+    def _watch_for_changes(self, summary: Summary) -> None:
+        """Notice if the program later assigns a summarized global, or changes its contents."""
+        self._globals_to_watch |= summary.bindings
+        if not summary.guards.is_empty:
+            self._state.guards.extend(summary.guards)
 
     def _hash_with_values(
         self,

@@ -48,9 +48,23 @@ class LocalImports:
 
         if is_user_module:
             return self._add_user_import(function, analysis, statement, name, context)
+        return self._add_library_import(function, analysis, statement, name, context)
 
-        # A library's code is not hashed, but its settings and inputs such as `sys.argv` are.
+    def _add_library_import(
+        self,
+        function: FunctionType,
+        analysis: CodeAnalysis,
+        statement: Import,
+        name: str,
+        context: Context,
+    ) -> list[str | None]:
+        """Add the settings and inputs, such as `sys.argv`, of an imported library to the key.
+
+        The library's code is not hashed. The arguments and result are as for `_add_user_import`.
+        """
+        package = name.partition(".")[0]
         self._watch_module(package)
+
         module = _module_bound_by(statement, name)
         self._add_settings_if_imported_by_script(package, module, context)
 

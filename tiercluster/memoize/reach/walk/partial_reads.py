@@ -68,7 +68,7 @@ class PartialReads:
     def defer(self, variable: VariableRef, lookup_chain: LookupChain) -> str:
         """Postpone hashing a variable until `hash_deferred`, and return its label."""
         self._reads.append(_PartialRead(variable, lookup_chain))
-        symbol = self._state.unique_symbol(variable.owner, variable.symbol, variable.context)
+        symbol = self._symbol_of(variable)
         return self._state.labels.text_to_hash(symbol)
 
     def hash_deferred(self) -> None:
@@ -78,19 +78,22 @@ class PartialReads:
         attributes. But ``config.model`` may bring in more code, which reads more of ``config``. So
         the caller repeats this step, and we hash a variable again if more of it is read.
         """
-        state = self._state
-        state.current_package = None  # this work does not count towards any package's time limit
-        state.findings.indexed_variables.clear()  # `_hash_read` lists them again below
-        known_parameters = state.known_parameters
+        self._state.current_package = None  # this work counts towards no package's time limit
+        self._state.findings.indexed_variables.clear()  # `_hash_read` lists them again
+        self._hash_reads(self._state.known_parameters)
 
-        # Several places may read one variable. For each variable, collect all their lookups once.
+    def _hash_reads(self, known_parameters: frozenset[str]) -> None:
+        """Hash the variable in each deferred read, collecting each variable's lookups only once."""
         lookups_by_symbol: dict[Symbol, IndexedVariable] = {}
         for read in self._reads:
-            variable = read.variable
-            symbol = state.unique_symbol(variable.owner, variable.symbol, variable.context)
+            symbol = self._symbol_of(read.variable)
             if symbol not in lookups_by_symbol:
-                lookups_by_symbol[symbol] = self._collect_lookups(variable, known_parameters)
+                lookups_by_symbol[symbol] = self._collect_lookups(read.variable, known_parameters)
             self._hash_read(read, symbol, lookups_by_symbol[symbol])
+
+    def _symbol_of(self, variable: VariableRef) -> Symbol:
+        """Return the unique name that a variable has in the cache key."""
+        return self._state.unique_symbol(variable.owner, variable.symbol, variable.context)
 
     def _hash_read(self, read: _PartialRead, symbol: Symbol, lookups: IndexedVariable) -> None:
         """Hash the variable in one read, given all ``lookups`` that any code makes in it."""

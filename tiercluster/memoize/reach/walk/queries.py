@@ -57,23 +57,21 @@ class QueryStrings:
             names: The globals, attributes and strings that occur in its code.
             context: The rules for hashing the globals.
         """
-        namespace = function.__globals__
-        strings = set(analyze(function.__code__).strings)
-        for name in names:
-            strings.update(strings_in(read_global(namespace, name)))
-
+        strings = _strings_in_code_and_globals(function, names)
         symbol = self._state.current_symbol
         self._strings_by_function.append(_FunctionStrings(symbol, function, strings, context))
 
-        # Identifiers such as "duckdb" or "query" show which kinds of queries the code may run.
-        findings = self._state.findings
         identifiers = {*names, *library_identifiers(function)}
-        findings.names.identifiers |= identifiers
-        if may_run_queries(identifiers):
-            findings.names.query_runners.append(QueryRunner(namespace, identifiers))
-
+        self._record_identifiers(function, identifiers)
         self._record_stored_tables(function, strings, identifiers, context)
         return strings
+
+    def _record_identifiers(self, function: FunctionType, identifiers: set[str]) -> None:
+        """Record names such as "duckdb", which show what kinds of queries a function may run."""
+        names = self._state.findings.names
+        names.identifiers |= identifiers
+        if may_run_queries(identifiers):
+            names.query_runners.append(QueryRunner(function.__globals__, identifiers))
 
     def _record_stored_tables(
         self, function: FunctionType, strings: set[str], identifiers: set[str], context: Context
@@ -91,20 +89,31 @@ class QueryStrings:
         may build the query, and another may pass it to DuckDB. So call this only after all the code
         so far has been analyzed.
         """
-        # Names such as "duckdb" show which query languages the code may use.
-        identifiers = self._state.findings.names.identifiers
         for collected in self._strings_by_function:
             self._state.current_symbol = collected.symbol
-            namespace = collected.function.__globals__
+            self._add_globals_named_by(collected)
 
-            for use in globals_named_in(collected.strings, identifiers):
-                if use.name not in namespace or use in collected.added_uses:
-                    continue
-                if use.name in _local_names(collected.function):
-                    continue  # a local variable hides the global
-
+    def _add_globals_named_by(self, collected: _FunctionStrings) -> None:
+        """Add the globals that one function's strings name, unless they are added already."""
+        function = collected.function
+        identifiers = self._state.findings.names.identifiers  # these show the query languages
+        for use in globals_named_in(collected.strings, identifiers):
+            if use not in collected.added_uses and _is_visible_global(use.name, function):
                 collected.added_uses.add(use)
-                self._references.add_global(namespace, use, collected.context)
+                self._references.add_global(function.__globals__, use, collected.context)
+
+
+def _strings_in_code_and_globals(function: FunctionType, names: AbstractSet[str]) -> set[str]:
+    """Return the strings in a function's code, and in its globals that have one of these names."""
+    strings = set(analyze(function.__code__).strings)
+    for name in names:
+        strings.update(strings_in(read_global(function.__globals__, name)))
+    return strings
+
+
+def _is_visible_global(name: str, function: FunctionType) -> bool:
+    """Return whether a function has a global of this name, and no local variable hides it."""
+    return name in function.__globals__ and name not in _local_names(function)
 
 
 def _local_names(function: FunctionType) -> set[str]:

@@ -33,7 +33,7 @@ from tiercluster.memoize.reach.findings import VariableId, VariableRef
 from tiercluster.memoize.reach.imports import globals_named_by_script, source_files
 from tiercluster.memoize.reach.lookups import find_plain_lookup
 from tiercluster.memoize.reach.trackers import bookkeeping_attributes, methods_called_by
-from tiercluster.memoize.reach.tracking import Context, IfUnhashable, Tracking
+from tiercluster.memoize.reach.tracking import Context, Tracking
 from tiercluster.memoize.reach.uses import (
     input_attributes_of,
     is_computed_import,
@@ -97,42 +97,63 @@ class ReferenceResolver:
         if use.name in _MODULE_METADATA:  # such as ``__name__``
             return None
 
-        qualified_name = f"{module_name(namespace)}.{use.name}"
         getter = _getter_for_global(namespace, use.name)
-        if context.tracking.is_variable_untracked(qualified_name, getter()):
+        if context.tracking.is_variable_untracked(_qualified_name(namespace, use.name), getter()):
             return None  # the user has excluded it
 
         pending = pending_import_of(namespace, use.name)
-        if pending:  # the global belongs to a ``lazy import`` that has not happened yet
-            self._guards.expect(getter, getter())  # fails once the import has happened
-            self._findings.imports.lazy_globals.add(VariableId(id(namespace), use.name))
-            label = self._add_lazy_import(pending, context)
+        if pending:
+            self._watch_for_lazy_import(namespace, use.name, getter)
+            return self._add_unimported_global(namespace, use, pending, context)
+        return self._add_global_value(namespace, use, getter, context)
 
-            # After ``lazy import numpy``, go on with an empty module that is named "numpy". A
-            # library is hashed only by its name, so the key is the same as after the real import.
-            # A hit then does not have to import the library.
-            stand_in = _stand_in_for_library(pending.target)
-            if stand_in is None:
-                return label  # it is not a top-level library
-            getter = _getter_for_global({use.name: stand_in}, use.name)
+    def _watch_for_lazy_import(
+        self, namespace: dict[str, Any], name: str, getter: Callable[[], Any]
+    ) -> None:
+        """Record that a global awaits a ``lazy import``, and notice once that has happened."""
+        self._guards.expect(getter, getter())
+        self._findings.imports.lazy_globals.add(VariableId(id(namespace), name))
 
+    def _add_unimported_global(
+        self, namespace: dict[str, Any], use: Use, pending: PendingImport, context: Context
+    ) -> str | None:
+        """Add a global whose ``lazy import`` has not happened yet, and return its label.
+
+        After ``lazy import numpy``, we hash an empty module that is named "numpy". A library is
+        hashed only by its name, so the key is the same as after the real import. A hit then does
+        not have to import the library.
+        """
+        label = self._add_lazy_import(pending, context)
+        stand_in = _stand_in_for_library(pending.target)
+        if stand_in is None:
+            return label  # it is not a top-level library
+
+        get_stand_in = _getter_for_global({use.name: stand_in}, use.name)
+        return self._add_global_value(namespace, use, get_stand_in, context)
+
+    def _add_global_value(
+        self, namespace: dict[str, Any], use: Use, getter: Callable[[], Any], context: Context
+    ) -> str | None:
+        """Add the global whose value ``getter`` returns, and return its label if it exists."""
         self.report_if_computed_name(namespace, getter(), use, context)  # such as `eval`
 
-        is_assigned_by_code = use.name in self._findings.writes.functions_assigning
-        if use.name not in namespace and not is_assigned_by_code:
-            # There is no such global, so the name is usually a built-in. Only check that no global
-            # of that name appears later.
+        if use.name not in namespace and not self._is_assigned_by_code(use.name):
+            # The name is usually a built-in. Only check that no global of that name appears later.
             self._guards.expect(getter, MISSING)
             return None
 
         variable = VariableRef(
-            symbol=Symbol(SymbolKind.GLOBAL, qualified_name),
+            symbol=Symbol(SymbolKind.GLOBAL, _qualified_name(namespace, use.name)),
             getter=getter,
             context=context.reporting_if_unhashable(),
             owner=namespace,
             name=use.name,
         )
         return self.add_use(variable, use)
+
+    def _is_assigned_by_code(self, name: str) -> bool:
+        """Return whether any function that is analyzed so far assigns a variable of this name."""
+        return name in self._findings.writes.functions_assigning
 
     def _add_lazy_import(self, pending: PendingImport, context: Context) -> str | None:
         """Treat a ``lazy import`` that has not happened yet like an import inside the function.
@@ -196,23 +217,30 @@ class ReferenceResolver:
         Returns:
             The global's label in the key, or None if the use adds nothing.
         """
-        namespace = globals_in(module)
         uses_whole_module = not use.attribute_path or use.attribute_path[0] == "__dict__"
-        if uses_whole_module:  # as in ``setup(config)``
-            symbol = Symbol(SymbolKind.OTHER, f"import of {module_name(namespace)}")
-            variable = VariableRef(symbol, lambda: module, context, owner=module, name=use.name)
-            return self._variables.add(variable)
+        if uses_whole_module:
+            return self._add_whole_module(module, use.name, context)
 
+        namespace = globals_in(module)
         self._add_getattr_if_needed(module, use.attribute_path[0], context)
 
-        is_module_analyzed = is_user_code(module) and not self._state.is_in_large_package(module)
-        if not is_module_analyzed:
-            # We do not analyze this module's code, which may read any part of the variable. So hash
-            # the whole variable, even if this use reads only ``config.RATES["EU"]``.
+        if not self._is_analyzed(module):
+            # The module's own code may read any part of the variable. So hash the whole variable,
+            # even if this use reads only ``config.RATES["EU"]``.
             use = use._replace(lookup_chain=())
 
         # Treat ``config.RATE`` as a use of the global ``RATE`` inside that module.
         return self.add_global(namespace, use.inside_module(), context)
+
+    def _add_whole_module(self, module: ModuleType, variable_name: str, context: Context) -> str:
+        """Add a module that is used as a value, as in ``setup(config)``, and return its label."""
+        symbol = Symbol(SymbolKind.OTHER, f"import of {module_name(globals_in(module))}")
+        variable = VariableRef(symbol, lambda: module, context, owner=module, name=variable_name)
+        return self._variables.add(variable)
+
+    def _is_analyzed(self, module: ModuleType) -> bool:
+        """Return whether we analyze a module's code. We skip libraries and large packages."""
+        return is_user_code(module) and not self._state.is_in_large_package(module)
 
     def _add_getattr_if_needed(self, module: ModuleType, attribute: str, context: Context) -> None:
         """If a module's ``__getattr__`` computes an attribute, add that function to the key."""
@@ -286,13 +314,9 @@ class ReferenceResolver:
             self._partial_reads.record_mutation(value)
             return None  # as in ``calls.append(x)``, which cannot affect the result
 
-        # A call such as ``tracker.add(cost)`` only updates counters, which we can leave out. But a
-        # ``hash_by`` rule, if the user has given one, decides what is hashed.
-        if not _may_have_hash_rule(value, variable.context.tracking):
-            counters = bookkeeping_attributes(value, use)
-            if counters:
-                return self._add_tracker(variable, value, use, counters)
-
+        counters = _counters_to_leave_out(value, use, variable.context.tracking)
+        if counters:
+            return self._add_tracker(variable, value, use, counters)
         return self._add_read(variable, value, use)
 
     def _is_module_attribute_to_follow(self, value: Any, use: Use) -> bool:
@@ -304,10 +328,7 @@ class ReferenceResolver:
 
     def _add_read(self, variable: VariableRef, value: Any, use: Use) -> str:
         """Add a variable that the code reads to the cache key, and return its label there."""
-        # If the value is a library, a progress bar or a pool, only a few of its attributes matter,
-        # such as ``openai.base_url``. For any other value, these two calls do nothing.
-        self.add_service_settings(value, variable.context)
-        self._add_input_attributes(variable, value, use)
+        self._add_library_settings(variable, value, use)
 
         if use.access is Access.APPEND_TO_FILE:
             # The variable names a file that the code only appends to, so the file is not an input.
@@ -315,9 +336,23 @@ class ReferenceResolver:
         elif use.joined_segments:  # as in ``DATA_DIR / "sales.csv"``
             self._add_joined_path(value, use)
 
+        return self._add_whole_or_defer(variable, value, use)
+
+    def _add_library_settings(self, variable: VariableRef, value: Any, use: Use) -> None:
+        """If a value is a library, a progress bar or a pool, add its few attributes that matter.
+
+        An example is ``openai.base_url``.
+        """
+        self.add_service_settings(value, variable.context)
+        self._add_input_attributes(variable, value, use)
+
+    def _add_whole_or_defer(self, variable: VariableRef, value: Any, use: Use) -> str:
+        """Add a variable to the key, and return its label.
+
+        For ``config.rate``, hashing waits until it is known what else the code reads of ``config``.
+        """
         self._partial_reads.record_use(variable.symbol, use)
         if _reads_only_a_part(value, use):
-            # For ``config.rate``, wait until it is known what else the code reads of ``config``.
             return self._partial_reads.defer(variable, use.lookup_chain)
         return self._variables.add(variable)
 
@@ -338,8 +373,7 @@ class ReferenceResolver:
             getter = partial(_read_attribute, variable.getter, attribute)
             self._variables.add(variable._replace(symbol=symbol, getter=getter))
 
-            is_library_state = variable.context.if_unhashable is IfUnhashable.IGNORE
-            if getter() is MISSING and not is_library_state:
+            if getter() is MISSING and not variable.context.is_inside_library_object:
                 hidden = messages.unreadable_attribute(symbol, use.name)
                 self._state.add_hidden_input(hidden, variable.context)
 
@@ -393,8 +427,7 @@ class ReferenceResolver:
     def add_service_settings(self, module: Any, context: Context) -> None:
         """Add a library's globals that choose a service or an account, like ``openai.base_url``."""
         for name in service_settings_of(module):
-            is_assigned_by_code = name in self._findings.writes.functions_assigning
-            if not is_assigned_by_code:
+            if not self._is_assigned_by_code(name):
                 self._add_service_setting(globals_in(module), name, context)
 
     def _add_service_setting(self, namespace: dict[str, Any], name: str, context: Context) -> None:
@@ -418,11 +451,17 @@ class ReferenceResolver:
             return
 
         is_code_or_module = callable(value) or bool(globals_in(value))
-        if value is None or is_code_or_module:
-            return  # it is not set, or not a setting at all
+        if value is not None and not is_code_or_module:
+            self._add_assigned_setting(namespace, name, context)
 
+    def _add_assigned_setting(self, namespace: dict[str, Any], name: str, context: Context) -> None:
+        """Add a library's setting that has a value to the cache key.
+
+        If the user's code mentions the setting, it must be in the key, even if it is unhashable and
+        so prevents caching.
+        """
         is_mentioned_by_user = name in self._findings.names.possible_attributes
-        if is_mentioned_by_user:  # so it must be in the key, even if that prevents caching
+        if is_mentioned_by_user:
             self.add_whole_global(namespace, name, context)
         else:
             self._add_global_if_hashable(namespace, name, context)
@@ -431,7 +470,7 @@ class ReferenceResolver:
         self, namespace: dict[str, Any], name: str, context: Context
     ) -> None:
         """Add a global to the cache key, but do not let an unhashable value prevent caching."""
-        qualified_name = f"{module_name(namespace)}.{name}"
+        qualified_name = _qualified_name(namespace, name)
         if context.tracking.is_variable_untracked(qualified_name):
             return
 
@@ -451,6 +490,11 @@ def _getter_for_global(namespace: dict[str, Any], name: str) -> Callable[[], Any
         # The global holds the placeholder of a ``lazy import``, so read what that stands for.
         return partial(read_global, namespace, name, MISSING)
     return partial(namespace.get, name, MISSING)
+
+
+def _qualified_name(namespace: dict[str, Any], name: str) -> str:
+    """Return a global's name with that of its module, such as "config.RATE"."""
+    return f"{module_name(namespace)}.{name}"
 
 
 def _stand_in_for_library(name: str) -> ModuleType | None:
@@ -476,6 +520,13 @@ def _secret_variable_behind(namespace: dict[str, Any], name: str, value: Any) ->
     library = module_name(namespace).partition(".")[0]
     variable_name = f"{library}_{name}".upper()
     return variable_name if value == os.environ.get(variable_name) else None
+
+
+def _counters_to_leave_out(value: Any, use: Use, options: Tracking) -> set[str]:
+    """Return the attributes that a call such as ``tracker.add(cost)`` only updates."""
+    if _may_have_hash_rule(value, options):
+        return set()  # the user's rule decides what is hashed
+    return bookkeeping_attributes(value, use)
 
 
 def _may_have_hash_rule(value: Any, options: Tracking) -> bool:

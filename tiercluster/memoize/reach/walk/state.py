@@ -57,14 +57,7 @@ class WalkState:
 
         # The search starts at a cached function, or at a function or class in one of its arguments.
         self.cached_function = None if origin.is_argument else innermost(origin.root)
-        first_definition = origin.root if origin.is_argument else self.cached_function
-
-        # The budget limits how long each of the user's packages may take to analyze.
-        self.budget = Budget(
-            large_packages=origin.large_packages,
-            root_package=user_package_of(first_definition),
-            earlier_work=origin.earlier_work,
-        )
+        self.budget = self._new_budget()
 
         # The functions and classes that are still to be analyzed, and where we are now.
         self.queue: deque[QueuedDefinition] = deque()
@@ -78,6 +71,16 @@ class WalkState:
         self.incremented_attributes = set[str]()  # like ``calls`` in ``self.calls += 1``
         self._hash_by_options: list[HashBy] = []  # each distinct ``hash_by`` option so far
         self._deferred_attributes: list[_DeferredAttribute] = []  # hashed only if code reads them
+
+    def _new_budget(self) -> Budget:
+        """Return the limits on how long each of the user's packages may take to analyze."""
+        origin = self.origin
+        first_definition = origin.root if origin.is_argument else self.cached_function
+        return Budget(
+            large_packages=origin.large_packages,
+            root_package=user_package_of(first_definition),
+            earlier_work=origin.earlier_work,
+        )
 
     def is_in_large_package(self, definition: Any) -> bool:
         return user_package_of(definition) in self.origin.large_packages

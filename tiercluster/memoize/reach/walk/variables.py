@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, Final
 
@@ -10,7 +10,7 @@ from tiercluster.memoize.code.variable_uses import LookupChain
 from tiercluster.memoize.hashing.changes import Fingerprint
 from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.hashing.fingerprints import Scope
-from tiercluster.memoize.inputs.value_strings import variable_strings_in
+from tiercluster.memoize.inputs.value_strings import VariableString, variable_strings_in
 from tiercluster.memoize.reach.findings import (
     HashedVariable,
     VariableId,
@@ -73,6 +73,37 @@ def _getter_of_hashed_parts(hashed: HashedValue) -> Callable[[], Any]:
     return lambda: select_again().values
 
 
+def _getter_of_value_to_hash(parts: Selection) -> Callable[[], Any]:
+    """Return a function that looks up some parts of a variable again, to hash them later."""
+    # The function must not refer to ``parts``, which would keep the old values in memory.
+    select_again = parts.repeat
+    return lambda: select_again().value_to_hash()
+
+
+def _fingerprint_of(
+    value: Any, hasher: VariableHasher, *, name: str, symbol: Symbol
+) -> Fingerprint:
+    """Hash a variable's value, or raise an `UnhashableVariable` that names the variable."""
+    if value is MISSING:
+        return _UNASSIGNED
+    try:
+        return hasher.fingerprint(value)
+    except TypeError as error:
+        raise UnhashableVariable(name, symbol, error, hasher.omissions) from error
+
+
+def _strings_in_hashed_parts(name: str, hashed: HashedValue) -> Collection[VariableString]:
+    """Return the strings in a variable, or only in the parts that code reads, like ``.path``."""
+    parts = hashed.selection
+    if parts is None:
+        return variable_strings_in(name, hashed.value)
+
+    strings = set[VariableString]()
+    for attribute_name, value in zip(parts.attribute_names, parts.values, strict=True):
+        strings.update(variable_strings_in(attribute_name, value))
+    return strings
+
+
 class VariableCollector:
     """Adds variables to the findings of a walk.
 
@@ -99,16 +130,21 @@ class VariableCollector:
         """
         symbol = self._state.unique_symbol(variable.owner, variable.symbol, variable.context)
 
-        # Other code may use the same variable, so these parts or all of it may be hashed already.
-        earlier_chains = self._hashed_chains.get(symbol)
-        is_already_hashed = earlier_chains in (lookup_chains, WHOLE)
-        if not is_already_hashed:
-            self._hashed_chains[symbol] = lookup_chains
-            hash_variable = partial(self._hash_parts, symbol, variable, lookup_chains)
-            self.hash_and_record(symbol, hash_variable, variable.context)
-
+        self._hash_once(symbol, variable, lookup_chains)
         self.add_code_and_files_in(symbol, variable.context, is_append_only=variable.is_append_only)
         return self._state.labels.text_to_hash(symbol)
+
+    def _hash_once(
+        self, symbol: Symbol, variable: VariableRef, lookup_chains: frozenset[LookupChain]
+    ) -> None:
+        """Hash some parts of a variable, unless those parts or all of it are already in the key."""
+        hashed_chains = self._hashed_chains.get(symbol)
+        if hashed_chains in (lookup_chains, WHOLE):
+            return
+
+        self._hashed_chains[symbol] = lookup_chains
+        hash_variable = partial(self._hash_parts, symbol, variable, lookup_chains)
+        self.hash_and_record(symbol, hash_variable, variable.context)
 
     def add_value(self, label: str, value: Any, context: Context, *, owner: object) -> str:
         """Like `add`, for a value that is not stored in any variable, such as a class's bases."""
@@ -122,25 +158,29 @@ class VariableCollector:
 
         ``symbol`` is the variable's name in that key.
         """
-        findings = self._findings
-
-        # Hashing also adds guards, which are quick checks for later changes. Note where this
-        # variable's guards begin and end, so that they can be run on their own.
-        guards_start = findings.guards.position()
-        variable = hash_variable()
-        findings.guard_ranges[symbol] = GuardRange(guards_start, findings.guards.position())
-
-        # A library's objects are hashed with ``IGNORE``, so we take that as the sign of one.
-        is_inside_library_object = context.if_unhashable is IfUnhashable.IGNORE
-        if is_inside_library_object:
+        variable = self._hash_and_locate_guards(symbol, hash_variable)
+        if context.is_inside_library_object:
             variable = variable._replace(is_library_state=True)
 
         # If the cached function itself has loaded the value on first use, take the earlier hash.
         variable = self._revert_harmless_change(variable)
 
-        findings.variables[symbol] = variable
-        findings.digests_by_symbol[symbol] = variable.fingerprint.digest
-        findings.has_tensors |= variable.has_tensors
+        self._findings.variables[symbol] = variable
+        self._findings.digests_by_symbol[symbol] = variable.fingerprint.digest
+        self._findings.has_tensors |= variable.has_tensors
+        return variable
+
+    def _hash_and_locate_guards(
+        self, symbol: Symbol, hash_variable: Callable[[], HashedVariable]
+    ) -> HashedVariable:
+        """Hash a variable, and record which guards that adds, so that they can be run on their own.
+
+        A guard is a quick check for a later change.
+        """
+        start = self._findings.guards.position()
+        variable = hash_variable()
+        end = self._findings.guards.position()
+        self._findings.guard_ranges[symbol] = GuardRange(start, end)
         return variable
 
     def add_code_and_files_in(
@@ -189,25 +229,26 @@ class VariableCollector:
         if lookup_chains == WHOLE:
             return self.hash_value(variable.id, symbol, variable.getter, variable.context)
 
-        # For ``rates[country]``, the value of ``country`` comes from the call that we are hashing.
-        item_of_call = self._state.origin.single_item
-        arguments = item_of_call.arguments if item_of_call else None
-        parts = variable.select(lookup_chains, arguments)
-
-        # The getter is kept for later checks. It must not refer to ``parts``, or it would keep the
-        # current values in memory after the program has replaced them.
-        select_again = parts.repeat
+        parts = self._select_parts(variable, lookup_chains)
         hashed_parts = self.hash_value(
-            variable.id.for_part(parts.identity),
-            symbol,
-            getter=lambda: select_again().value_to_hash(),
+            variable_id=variable.id.for_part(parts.identity),
+            symbol=symbol,
+            getter=_getter_of_value_to_hash(parts),
             context=variable.context,
             selection=parts,
         )
 
-        # Record the id of the whole value, and not that of the parts. After a run, it shows whether
-        # the function has assigned another object to the variable.
-        return hashed_parts._replace(value_id=id(variable.getter()), is_mutable=True)
+        # After a run, this id shows whether the function has assigned the variable.
+        whole_value_id = id(variable.getter())
+        return hashed_parts._replace(value_id=whole_value_id, is_mutable=True)
+
+    def _select_parts(
+        self, variable: VariableRef, lookup_chains: frozenset[LookupChain]
+    ) -> Selection:
+        """Look up parts such as ``rates[country]``, with the ``country`` of the current call."""
+        item_of_call = self._state.origin.single_item
+        arguments = item_of_call.arguments if item_of_call else None
+        return variable.select(lookup_chains, arguments)
 
     def hash_value(
         self,
@@ -232,10 +273,7 @@ class VariableCollector:
         options = self._options_for(context)
         hasher = _ObjectCollectingHasher(options)
         value = selection.value_to_hash() if selection else getter()
-        try:
-            fingerprint = _UNASSIGNED if value is MISSING else hasher.fingerprint(value)
-        except TypeError as error:
-            raise UnhashableVariable(variable_id.name, symbol, error, hasher.omissions) from error
+        fingerprint = _fingerprint_of(value, hasher, name=variable_id.name, symbol=symbol)
         self._charge_work(hasher)
 
         hashed = HashedValue(value, fingerprint.digest, getter, selection, hasher)
@@ -291,15 +329,7 @@ class VariableCollector:
 
     def _record_strings(self, name: str, hashed: HashedValue) -> None:
         """Record the strings in the variable called ``name``, because they may name input files."""
-        if hashed.selection is None:
-            strings = variable_strings_in(name, hashed.value)
-        else:
-            # The code reads only some parts, such as ``config.path``, so take only their strings.
-            parts = hashed.selection
-            strings = set()
-            for attribute_name, value in zip(parts.attribute_names, parts.values, strict=True):
-                strings.update(variable_strings_in(attribute_name, value))
-
+        strings = _strings_in_hashed_parts(name, hashed)
         self._findings.files.variable_strings.update(strings)
         self._findings.files.strings.update(string.text for string in strings)
 
@@ -323,7 +353,7 @@ class VariableCollector:
         self, variable_id: VariableId, hasher: VariableHasher, context: Context
     ) -> dict[type, str]:
         """Return the unhashable parts of a variable, if they keep all calls from being cached."""
-        if not hasher.omissions or context.if_unhashable is IfUnhashable.IGNORE:
+        if not hasher.omissions or context.is_inside_library_object:
             return {}
 
         # An unhashable default matters only to the calls that do not pass that argument.

@@ -85,6 +85,18 @@ class Walk:
                 have that package hashed by its source files.
             UnhashableVariable: A closure variable cannot be hashed.
         """
+        self._inherit_from_origin()
+
+        single_item = self._findings.origin.single_item  # such as ``documents[3]``
+        if single_item:
+            self._hash_single_item(single_item)
+        else:
+            self._walk_from_root()
+
+        self._variables.release_objects()  # so that we do not keep the user's values in memory
+
+    def _inherit_from_origin(self) -> None:
+        """Start the findings with what the earlier walks for the same cache key have learned."""
         findings = self._findings
         origin = findings.origin
 
@@ -92,17 +104,9 @@ class Walk:
         # that starts at the argument never sees that code, so it is given these attributes' names.
         findings.names.possible_attributes.update(origin.tracking.introspected)
 
-        # One key may need several searches. Skip the globals of large packages that an earlier one
-        # has hashed.
+        # The globals of large packages need to be hashed only once for each key.
         if origin.earlier_findings:
             findings.summarized_globals.update(origin.earlier_findings.summarized_globals)
-
-        if origin.single_item:  # such as ``documents[3]``
-            self._hash_single_item(origin.single_item)
-        else:
-            self._walk_from_root()
-
-        self._variables.release_objects()  # so that we do not keep the user's values in memory
 
     def _hash_single_item(self, lookup: ArgumentLookup) -> None:
         """Hash the result of a lookup such as ``documents[number]``, but not the code in it."""
@@ -113,20 +117,21 @@ class Walk:
 
     def _walk_from_root(self) -> None:
         """Hash the function at which the walk starts, and everything that it refers to."""
-        origin = self._findings.origin
-        context = Context(IfUnhashable.RAISE, origin.tracking)
-
-        # Hashing the function and its decorator's options puts their code into the queue. Analyzing
-        # that code then leads to all the rest.
-        self._variables.add_value(ROOT_LABEL, origin.root, context, owner=None)
-        self._functions.add_code_in_options("the decorator", context, owner=None)
+        self._queue_root()
         self._process_queue()
 
-        if origin.extension is None:
+        extension = self._findings.origin.extension  # further code that only some calls need
+        if extension is None:
             self._large_packages.add_sources_and_guards()
         else:
-            # This key is for a call that reads an item like ``documents[3]``. Add its class too.
-            self._finish_with_extension(origin.extension)
+            self._finish_with_extension(extension)
+
+    def _queue_root(self) -> None:
+        """Hash the first function and its decorator's options, which queues their code."""
+        origin = self._findings.origin
+        context = Context(IfUnhashable.RAISE, origin.tracking)
+        self._variables.add_value(ROOT_LABEL, origin.root, context, owner=None)
+        self._functions.add_code_in_options(label="the decorator", context=context, owner=None)
 
     def _finish_with_extension(self, extension: Extension) -> None:
         """Add further code to the key, which only some calls of the function need.
@@ -166,22 +171,26 @@ class Walk:
 
     def _process_queue(self) -> None:
         """Analyze the queued functions, classes and modules, and all that they lead to."""
-        state = self._state
-        while state.queue:
-            symbol, definition, context = state.queue.popleft()
+        queue = self._state.queue
+        while queue:
+            symbol, definition, context = queue.popleft()
+            self._add_definition_once(symbol, definition, context)
 
-            # Analyze each definition only once for each set of options. The options can differ,
-            # because the code may call another cached function, which has its own.
-            options = (context.tracking.untracked, state.hash_by_number(context))
-            visit = (symbol, options)
-            if visit not in self._visited:
-                self._visited.add(visit)
-                self._add_definition(symbol, definition, context)
-
-            if not state.queue:
+            if not queue:
                 # Some variables had to wait until all code that may read them was known. Hashing
                 # them may queue more definitions.
                 self._add_deferred_inputs()
+
+    def _add_definition_once(self, symbol: Symbol, definition: Any, context: Context) -> None:
+        """Add a function, class or module to the key, unless it is there with the same options.
+
+        The options can differ because the code may call another cached function, which has its own.
+        """
+        options = (context.tracking.untracked, self._state.hash_by_number(context))
+        visit = (symbol, options)
+        if visit not in self._visited:
+            self._visited.add(visit)
+            self._add_definition(symbol, definition, context)
 
     def _add_deferred_inputs(self) -> None:
         """Add the inputs that can only be decided on when no code is waiting to be analyzed."""
