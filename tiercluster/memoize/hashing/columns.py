@@ -123,15 +123,17 @@ def group_by_type(items: Column) -> tuple[bytes, list[Column]]:
     number_by_type = {cls: number for number, cls in enumerate(dict.fromkeys(types))}
     group_numbers = bytes(map(number_by_type.__getitem__, types))
 
-    groups = []
-    for number in number_by_type.values():
-        # Hot path: this computes ``[n == number for n in group_numbers]`` in C. The table maps the
-        # byte ``number`` to 1, and each other byte to 0.
-        table = bytearray(256)
-        table[number] = 1
-        is_in_group = group_numbers.translate(table)
-        groups.append(list(compress(items, is_in_group)))
+    groups = [_select_group(items, group_numbers, number) for number in number_by_type.values()]
     return group_numbers, groups
+
+
+def _select_group(items: Column, group_numbers: bytes, wanted_number: int) -> Column:
+    """Return the items whose entry in ``group_numbers`` is ``wanted_number``."""
+    # Translate the wanted number to 1, and each other number to 0.
+    translation_table = bytearray(256)
+    translation_table[wanted_number] = 1
+    is_in_group = group_numbers.translate(translation_table)
+    return list(compress(items, is_in_group))
 
 
 def split_into_columns(group: Column, max_length: int) -> list[Column] | None:
@@ -145,14 +147,20 @@ def split_into_columns(group: Column, max_length: int) -> list[Column] | None:
     cls: type = type(group[0])
     if cls in (list, tuple, dict, set, frozenset):
         return _split_containers(cls, group, max_length)
-
     if cls in SCALARS:
-        # Treat each date, time or Decimal as the tuple of its constructor's arguments.
-        # Pickling an object gives (constructor, arguments). Hot path: the loops run in C.
-        reductions = map(methodcaller("__reduce_ex__", 4), group)
-        argument_tuples = list(map(itemgetter(1), reductions))
-        return _split_containers(tuple, argument_tuples, max_length)
+        return _split_containers(tuple, _constructor_arguments(group), max_length)
+    return _split_numpy_values(group)
 
+
+def _constructor_arguments(scalars: Column) -> Column:
+    """Return, for each date, time or Decimal, the tuple of arguments that recreates it."""
+    reductions = map(methodcaller("__reduce_ex__", 4), scalars)  # each is (constructor, arguments)
+    return list(map(itemgetter(1), reductions))
+
+
+def _split_numpy_values(group: Column) -> list[Column] | None:
+    """Turn numpy arrays, strings or numbers into one column. Return None for any other type."""
+    cls: type = type(group[0])
     type_name = library_name(cls)
     if type_name == "numpy.ndarray":
         return _split_arrays(group)
@@ -194,25 +202,39 @@ def _split_arrays(arrays: Column) -> list[Column] | None:
 
     Return None unless all arrays have the same plain numeric dtype.
     """
-    # Hot path: there may be millions of arrays, so `map` and `attrgetter` run the loops in C.
-    dtypes = list(map(attrgetter("dtype"), arrays))
-    dtype = dtypes[0]
-    all_have_same_dtype = dtypes.count(dtype) == len(dtypes)
-    if dtype.kind not in _NUMERIC_DTYPE_KINDS or not all_have_same_dtype:
+    if not _have_same_numeric_dtype(arrays):
         return None
+    if _are_large_on_average(arrays):
+        return None  # they are quicker to hash one by one, without copying them
+    return [[arrays[0].dtype.str, _digest_of_layouts(arrays), _digest_of_array_data(arrays)]]
+
+
+def _have_same_numeric_dtype(arrays: Column) -> bool:
+    """Return whether all arrays have one numeric dtype, without metadata or field names."""
+    dtypes = list(map(attrgetter("dtype"), arrays))
+    are_all_equal = dtypes.count(dtypes[0]) == len(dtypes)
+    if dtypes[0].kind not in _NUMERIC_DTYPE_KINDS or not are_all_equal:
+        return False
 
     # Dtypes compare equal even if their metadata or field names differ.
-    if any(map(attrgetter("metadata"), dtypes)) or any(map(attrgetter("names"), dtypes)):
-        return None
+    has_extras = any(map(attrgetter("metadata"), dtypes)) or any(map(attrgetter("names"), dtypes))
+    return not has_extras
 
-    total_bytes = sum(map(attrgetter("nbytes"), arrays))
-    if total_bytes > MAX_ARRAY_BYTES * len(arrays):
-        return None  # large arrays are quicker to hash one by one, without copying them
 
-    layouts = list(map(attrgetter("shape", "flags.fnc"), arrays))  # "fnc" means Fortran order
+def _are_large_on_average(arrays: Column) -> bool:
+    total_bytes: int = sum(map(attrgetter("nbytes"), arrays))
+    return total_bytes > MAX_ARRAY_BYTES * len(arrays)
+
+
+def _digest_of_layouts(arrays: Column) -> bytes:
+    """Hash the shape of each array, and whether it is in Fortran order."""
+    return digest_of(list(map(attrgetter("shape", "flags.fnc"), arrays)))
+
+
+def _digest_of_array_data(arrays: Column) -> bytes:
+    """Hash the bytes of all arrays, copying only a few arrays at a time."""
     to_bytes = type(arrays[0]).tobytes
-    data = (b"".join(map(to_bytes, batch)) for batch in batches(arrays, BATCH_LARGE))
-    return [[dtype.str, digest_of(layouts), digest(data)]]
+    return digest(b"".join(map(to_bytes, batch)) for batch in batches(arrays, BATCH_LARGE))
 
 
 def _flatten(containers: Iterable[Iterable[Any]]) -> Column:
@@ -243,21 +265,23 @@ def containers_in_plain_rows(rows: Column) -> Column | None:
         if not container_types <= {dict, list, tuple}:
             return None  # the rows are not JSON-like
 
-        is_container = map(container_types.__contains__, types)
-        containers = list(compress(level, is_container))
-        is_too_large = sum(map(len, containers)) > MAX_COLUMN_LENGTH_PER_ROW * len(rows)
-        if is_too_large:
+        containers = list(compress(level, map(container_types.__contains__, types)))
+        item_count = sum(map(len, containers))
+        if item_count > MAX_COLUMN_LENGTH_PER_ROW * len(rows):
             return None
 
-        if tuple in container_types:  # search the tuples too, but leave them out of the result
-            lists_and_dicts += filterfalse(tuple.__instancecheck__, containers)
-        else:
-            lists_and_dicts += containers
-
-        # The next level consists of the items of these containers. `gc.get_referents` lists them
-        # all in one quick call. It omits only dict keys that are strings, which need no search.
-        level = gc.get_referents(*containers)
+        lists_and_dicts += _without_tuples(containers) if tuple in container_types else containers
+        level = _items_in(containers)
     return None
+
+
+def _without_tuples(containers: Column) -> Iterable[Any]:
+    return filterfalse(tuple.__instancecheck__, containers)
+
+
+def _items_in(containers: Column) -> Column:
+    """Quickly list all that some lists, dicts and tuples hold. String keys may be left out."""
+    return gc.get_referents(*containers)
 
 
 def serialize_quickly(rows: Column) -> bytes:
@@ -324,6 +348,9 @@ def digest_of_text(text: str | bytes) -> bytes:
 # --- numpy arrays of Python objects ---------------------------------------------------------------
 
 
+_Layout = tuple[Any, ...]  # see `_layout_of`
+
+
 class _HashedView(NamedTuple):
     """The remembered hash of one view of an object array.
 
@@ -343,8 +370,31 @@ class _HashedViews:
     """The hashed views of one array, by their memory layout, and their total number of elements."""
 
     def __init__(self) -> None:
-        self.by_layout: dict[tuple[Any, ...], _HashedView] = {}
+        self.by_layout: dict[_Layout, _HashedView] = {}
         self.element_count = 0
+
+    def find_digest(self, view: Any, layout: _Layout) -> bytes | None:
+        """Return the remembered hash of a view, provided that it holds the same objects as then."""
+        hashed = self.by_layout.get(layout)
+        if hashed is not None and hashed.pointer_checksum == checksum([view.ravel()]):
+            return hashed.digest
+        return None
+
+    def forget(self, view: Any, layout: _Layout) -> None:
+        """Drop the remembered hash of a view, if there is one."""
+        if self.by_layout.pop(layout, None) is not None:
+            self.element_count -= view.size
+
+    def remember(self, layout: _Layout, copy: Any, view_digest: bytes) -> None:
+        """Store the hash of a view, with the copy of it that was hashed."""
+        self.by_layout[layout] = _HashedView(copy, checksum([copy]), view_digest)
+        self.element_count += copy.size
+
+
+def _layout_of(view: Any) -> _Layout:
+    """Return the address, shape and strides, which tell a view from others of the same memory."""
+    address, _is_read_only = view.__array_interface__["data"]
+    return address, view.shape, view.strides
 
 
 # By the id of the array that owns the memory, for as long as that array lives.
@@ -364,35 +414,22 @@ def digest_of_object_array(array: Any, hash_elements: Callable[[Column], bytes])
     if array.size < MIN_ROWS:
         return hash_elements(array.ravel().tolist())
 
-    # Several arrays may be views of the same memory. Their layouts tell them apart.
     views = _hashed_views_of(array)
-    address, _ = array.__array_interface__["data"]
-    layout = (address, array.shape, array.strides)
-
-    previous = views.by_layout.get(layout)
-    if previous is not None and previous.pointer_checksum == checksum([array.ravel()]):
-        return previous.digest
-
-    return _hash_and_remember(array, hash_elements, views, layout)
+    layout = _layout_of(array)
+    remembered_digest = views.find_digest(array, layout)
+    return remembered_digest or _hash_and_remember(array, hash_elements, views, layout)
 
 
 def _hash_and_remember(
-    array: Any,
-    hash_elements: Callable[[Column], bytes],
-    views: _HashedViews,
-    layout: tuple[Any, ...],
+    array: Any, hash_elements: Callable[[Column], bytes], views: _HashedViews, layout: _Layout
 ) -> bytes:
     """Hash an array of Python objects, and store the hash in ``views`` if they are immutable."""
-    outdated = views.by_layout.pop(layout, None)
-    if outdated is not None:
-        views.element_count -= array.size
+    views.forget(array, layout)
 
     copy = array.flatten()
     array_digest, are_immutable = _hash_objects(copy.tolist(), hash_elements)
     if are_immutable:
-        # The copy keeps the elements alive, so that no other object can get one of their addresses.
-        views.by_layout[layout] = _HashedView(copy, checksum([copy]), array_digest)
-        views.element_count += array.size
+        views.remember(layout, copy, array_digest)
     return array_digest
 
 
@@ -408,24 +445,31 @@ def _hash_objects(elements: Column, hash_elements: Callable[[Column], bytes]) ->
 
 def _hashed_views_of(array: Any) -> _HashedViews:
     """Return the remembered hashes for all views of the memory behind a numpy array."""
-    # A view's ``base`` is the array that it was taken from. Follow those to the original.
-    owner = array
-    while type(owner.base) is type(array):
-        owner = owner.base
-
+    owner = _owner_of_memory(array)
     views = _views.get(id(owner))
-    if views is not None and views.element_count <= MAX_COPIES * owner.size:
-        return views
-
     if views is None:
-        # Forget the hashes when the array that owns the memory is garbage collected.
-        finalizer = finalize(owner, _views.pop, id(owner), None)
-        finalizer.atexit = False
+        _forget_views_when_collected(owner)
+    elif views.element_count <= MAX_COPIES * owner.size:
+        return views
 
     # Start afresh: there are no hashes yet, or the copies kept with them take too much memory.
     views = _HashedViews()
     _views[id(owner)] = views
     return views
+
+
+def _owner_of_memory(array: Any) -> Any:
+    """Return the original array from which a view was taken, or else the array itself."""
+    owner = array
+    while type(owner.base) is type(array):
+        owner = owner.base
+    return owner
+
+
+def _forget_views_when_collected(owner: Any) -> None:
+    """Arrange to drop the hashes of an array's views when the array is garbage collected."""
+    finalizer = finalize(owner, _views.pop, id(owner), None)
+    finalizer.atexit = False
 
 
 def _are_immutable(elements: Column, types: set[type]) -> bool:

@@ -51,20 +51,24 @@ _kept_alive: dict[int, object] = {}  # the values without weak references, the o
 
 def declare(value: object, constant: Constant) -> None:
     """Remember the hash (``constant``) of a value for as long as the value lives."""
-    value_id = id(value)
     with fork_lock():
-        try:
-            # When the value is garbage-collected, Python calls ``pop(value_id, dead_reference)``.
-            # The second argument acts as the default, so a missing entry raises no error.
-            remove_entry = partial(DECLARED_CONSTANTS.pop, value_id)
-            constant.watcher = ref(value, remove_entry)
-        except TypeError:  # the type does not support weak references
-            _kept_alive[value_id] = value  # so that no other object can get its id
-        DECLARED_CONSTANTS[value_id] = constant
+        _guard_against_id_reuse(value, constant)
+        DECLARED_CONSTANTS[id(value)] = constant
 
         if len(_kept_alive) > MAX_HELD:
             oldest_id = next(iter(_kept_alive))
             forget(oldest_id)
+
+
+def _guard_against_id_reuse(value: object, constant: Constant) -> None:
+    """Arrange to remove a value's entry when the value dies, or else keep the value alive."""
+    # Python passes the dead reference to this callback. `pop` takes it as the default, so a missing
+    # entry raises no error.
+    remove_entry = partial(DECLARED_CONSTANTS.pop, id(value))
+    try:
+        constant.watcher = ref(value, remove_entry)
+    except TypeError:  # the type does not support weak references
+        _kept_alive[id(value)] = value
 
 
 def forget(value_id: int) -> None:

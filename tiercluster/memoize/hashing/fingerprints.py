@@ -190,6 +190,10 @@ class _DeferredEntry(NamedTuple):
     value: Any
     context: _Context
 
+    def id_within(self, owner_digest: bytes, key_digest: bytes) -> bytes:
+        """Identify this entry by the hash of the value that contains it, and by its place there."""
+        return digest_of([owner_digest, self.object_index, self.attribute, key_digest])
+
 
 class _HashedCaches:
     """The hashes of all entries in the internal caches of one value's objects."""
@@ -198,6 +202,19 @@ class _HashedCaches:
         self.all_entries: dict[bytes, CacheEntry] = {}  # by the id of the entry
         self.entries_in_key: list[list[bytes]] = []  # pairs of an id and a hash
         self.first_error: str | None = None  # why one of the latter could not be hashed
+
+    def include_in_key(self, entry_id: bytes, fingerprint: Fingerprint) -> None:
+        """Make the key depend on the current value of an entry."""
+        self.entries_in_key.append([entry_id, fingerprint.digest])
+        self.first_error = self.first_error or fingerprint.hashing_error
+
+    def include_initial_value(self, entry_id: bytes, initial_digest: bytes | None) -> None:
+        """Make the key depend on an entry's value from before it was filled, if it had one.
+
+        An example of such a value is ``_is_loaded = False``.
+        """
+        if initial_digest:
+            self.entries_in_key.append([entry_id, initial_digest])
 
 
 class _Graph:
@@ -294,13 +311,15 @@ class _SharingTracker:
         ids = map(id, mutable_objects)
         first_indexes = list(map(self._first_index_by_id.setdefault, ids, count(start)))
         all_are_distinct = len(self._first_index_by_id) == len(self._occurrences)
-        if all_are_distinct:
-            return []
+        return [] if all_are_distinct else _find_repeats(first_indexes, start)
 
-        # An occurrence is a repeat if its own index differs from the object's first index.
-        is_repeat = map(ne, first_indexes, count(start))
-        index_pairs = enumerate(first_indexes, start)
-        return list(compress(index_pairs, is_repeat))
+
+def _find_repeats(first_indexes: list[int], start: int) -> list[tuple[int, int]]:
+    """Return each ``(index, first_index)`` whose two numbers differ, counting from ``start``."""
+    # Hot path: the loops run in C.
+    is_repeat = map(ne, first_indexes, count(start))
+    index_pairs = enumerate(first_indexes, start)
+    return list(compress(index_pairs, is_repeat))
 
 
 class Hasher:
@@ -447,7 +466,8 @@ class Hasher:
         connection_count_before = len(self._connections)
 
         digest = self._walk(value)
-        if len(self._connections) == connection_count_before:
+        has_found_connection = len(self._connections) != connection_count_before
+        if not has_found_connection:
             return digest
 
         # Discard the code and the paths that the first attempt has collected, and try again.
@@ -456,31 +476,34 @@ class Hasher:
         return self._walk(value)
 
     def _walk(self, value: Any) -> bytes:
-        """Hash a value and all the objects that are nested in it.
-
-        `describe` does not descend into an object that contains itself, is nested too deeply, or is
-        compared by identity. It puts that object in a queue, which this method then works through.
-        """
+        """Hash a value and all the objects that are nested in it."""
         graph = _Graph()
         self._graph = graph
-        outer_context = self._context
-        descriptions = [self.describe(value, MAX_DEPTH)]
 
+        descriptions = [self.describe(value, MAX_DEPTH)]
+        if graph.queue:
+            descriptions += self._hash_queued_objects(graph)
+        return digest_of(descriptions)
+
+    def _hash_queued_objects(self, graph: _Graph) -> list[bytes]:
+        """Hash the objects that `describe` has put off, until none is left.
+
+        It puts off an object that contains itself, is nested too deeply, or lacks ``__eq__``.
+        """
+        digests = []
+        outer_context = self._context
         try:
             while graph.queue:
-                queued_object, context_when_queued = graph.queue.popleft()
-                self._context = context_when_queued  # such as "inside a library's object"
-                graph.taken_from_queue = queued_object  # so that it is not queued again
+                value, context = graph.queue.popleft()
+                self._context = context  # where it was found, such as inside a library's object
+                graph.taken_from_queue = value  # so that it is not queued again
 
-                # The contents of a connection, such as one to a database, are not hashed.
-                is_inside_connection = id(self._context.possible_connection) in self._connections
-                if not is_inside_connection:
-                    description = self._describe_or_skip(queued_object, MAX_DEPTH)
-                    descriptions.append(digest_of(description))
+                is_inside_connection = id(context.possible_connection) in self._connections
+                if not is_inside_connection:  # the state of a database connection is not hashed
+                    digests.append(digest_of(self._describe_or_skip(value, MAX_DEPTH)))
         finally:
             self._context = outer_context
-
-        return digest_of(descriptions)
+        return digests
 
     def describe(self, value: Any, max_depth: int) -> Any:
         """Convert a value to nested lists of primitives, descending at most ``max_depth`` levels.
@@ -697,15 +720,13 @@ class Hasher:
 
         For example, "${RATE}" names a variable, and "data/sales.csv" names a file if it exists.
         """
-        graph = self._graph
-        known_to_name_nothing = graph.strings_naming_nothing
+        known_to_name_nothing = self._graph.strings_naming_nothing
 
         # Hot path: `filterfalse` skips the known strings in C.
         for text in filterfalse(known_to_name_nothing.__contains__, texts):
             variables = variables_in(text) if "$" in text else None
             if variables:
-                graph.environment += [(name, val) for name, val in variables if val is not None]
-                self._require_rehashing()  # a variable may change although the string does not
+                self._record_variables(variables)
                 continue
 
             path = data_path_in(text)
@@ -716,6 +737,11 @@ class Hasher:
 
         if texts and len(self.paths) > MAX_PATHS:
             raise TooLarge(f"it refers to more than {MAX_PATHS:,} files")
+
+    def _record_variables(self, variables: Iterable[tuple[str, str | None]]) -> None:
+        """Make the key depend on the environment variables that a string names, if they are set."""
+        self._graph.environment += [(name, value) for name, value in variables if value is not None]
+        self._require_rehashing()  # a variable may change although the string does not
 
     # --- values that are hashed separately ------------------------------------------------------
 
@@ -732,6 +758,7 @@ class Hasher:
         self._merge_findings(child)
 
     def _merge_findings(self, source: Hasher | Constant) -> None:
+        """Take over the paths, secrets, tensors and API clients that were found in a value."""
         self.paths += source.paths
         self.secrets |= source.secrets
         self.has_tensors |= source.has_tensors
@@ -788,39 +815,47 @@ class Hasher:
         return constant
 
     def _describe_constant(self, value: Any, constant: Constant) -> list[Any]:
-        """Describe a value by the hash that `tiercluster.constant` has computed for it earlier.
-
-        The value itself does not change, but the environment variables, files and code that it
-        refers to may. So those are still recorded as inputs of the cache key.
-        """
+        """Describe a value by the hash that `tiercluster.constant` has computed for it earlier."""
         self._graph.mutable_objects.append(value)  # to notice if it occurs twice
+
+        # The value itself does not change, but the files and code that it refers to may.
+        self._record_inputs_of(constant)
+        code_labels = self._record_code_in(constant)
+        return ["declared", constant.digest, code_labels]
+
+    def _record_inputs_of(self, constant: Constant) -> None:
+        """Record the environment variables, libraries, files etc. that a constant refers to."""
         self._graph.environment += [
             (name, os.environ.get(name)) for name in constant.environment_variables
         ]
         self.modules.update(constant.modules)
-        self._merge_findings(constant)  # its paths, secrets, tensors and API clients
+        self._merge_findings(constant)
 
-        # Record the user's functions and classes in the value, so that their code gets hashed.
+    def _record_code_in(self, constant: Constant) -> list[str]:
+        """Record a constant's functions and classes, to hash their code. Return their labels."""
         labels = []
         for name, weak_reference in constant.definitions:
             definition = weak_reference()
             if isinstance(definition, type):
                 register_if_copied(definition)  # needed to unpickle its instances in a result
             labels.append(self._add_definition(definition, name))
-        return ["declared", constant.digest, labels]
+        return labels
 
     # --- many values at once --------------------------------------------------------------------
 
     def _hash_batch(self, rows: Column, max_depth: int) -> bytes:
-        """Hash one batch of the items of a long collection, reusing an earlier hash if possible.
-
-        JSON-like rows are much quicker to serialize than to describe. So their serialized bytes
-        serve as the key of a lookup among the hashes of earlier batches.
-        """
+        """Hash one batch of the items of a long collection, reusing an earlier hash if possible."""
         lists_and_dicts = self._containers_if_hash_is_reusable(rows, max_depth)
-        if lists_and_dicts is None or not self._accept_plain_rows(rows, lists_and_dicts):
-            return self._compute_batch_hash(rows, max_depth)
+        if lists_and_dicts is not None and self._accept_plain_rows(rows, lists_and_dicts):
+            return self._hash_json_like_rows(rows, max_depth)
+        return self._compute_batch_hash(rows, max_depth)
 
+    def _hash_json_like_rows(self, rows: Column, max_depth: int) -> bytes:
+        """Hash rows of built-in containers and primitives, and memoize the hash.
+
+        Such rows are much quicker to serialize than to describe. So their serialized bytes serve to
+        look up the hash of an earlier, equal batch.
+        """
         # Use a fresh hasher, so that the hash does not depend on the objects seen before the rows.
         fresh_hasher = self._create_child(hash_by={})
         fresh_hasher._graph = _Graph()
@@ -874,55 +909,67 @@ class Hasher:
 
         classes = set(map(type, items))
         if classes <= PRIMITIVES:
-            if str in classes:
-                items = list(self._process_library_strings(items))
-            return ["leaves", self._hash_primitives(items, classes)]
+            return self._describe_primitives(items, classes)
+        if len(classes) > columns.MAX_KINDS:
+            return self._describe_one_by_one(items, max_depth)
+        if len(classes) > 1:
+            return self._describe_mixed_types(items, max_depth, nesting)
 
-        if 1 < len(classes) <= columns.MAX_KINDS:
-            # Split a mix of types into one list for each type.
-            group_numbers, groups = columns.group_by_type(items)
-            descriptions = [self._describe_column(group, max_depth, nesting) for group in groups]
-            return ["kinds", group_numbers, *descriptions]
+        bulk_description = self._describe_group(items, max_depth, nesting)
+        return bulk_description or self._describe_one_by_one(items, max_depth)
 
-        if len(classes) == 1:
-            bulk_description = self._describe_group(items, max_depth, nesting)
-            if bulk_description is not None:
-                return bulk_description
+    def _describe_primitives(self, primitives: Column, classes: set[type]) -> list[Any]:
+        """Describe many numbers, strings and the like by a single hash."""
+        if str in classes:
+            primitives = list(self._process_library_strings(primitives))
+        return ["leaves", self._hash_primitives(primitives, classes)]
 
-        # There are too many types, or the one type has no bulk method. So go one by one.
-        descriptions = [
-            self.describe(item, max_depth) for item in self._process_library_strings(items)
-        ]
+    def _describe_mixed_types(self, items: Column, max_depth: int, nesting: Nesting) -> list[Any]:
+        """Describe values of several types, by splitting them into one list for each type."""
+        group_numbers, groups = columns.group_by_type(items)
+        descriptions = [self._describe_column(group, max_depth, nesting) for group in groups]
+        return ["kinds", group_numbers, *descriptions]
+
+    def _describe_one_by_one(self, items: Column, max_depth: int) -> list[Any]:
+        """Describe many values for which there is no bulk method."""
+        items_to_hash = self._process_library_strings(items)
+        descriptions = [self.describe(item, max_depth) for item in items_to_hash]
         return ["each", *descriptions]
 
     def _hash_primitives(self, primitives: Column, classes: set[type]) -> bytes:
         return columns.digest_of_primitives(primitives, classes)
 
     def _describe_group(self, group: Column, max_depth: int, nesting: Nesting) -> list[Any] | None:
-        """Describe many values of one class at once, by splitting them into lists of components.
-
-        For example, many dicts become one list (a *column*) of all their keys and one of all their
-        values. Return None if the values must be described one by one instead.
-        """
+        """Describe many values of one class at once. Return None if that is not possible."""
         if max_depth <= 0 or nesting.may_be_cyclic(group) or self._needs_special_rule(group):
             return None
-
-        cls: Any = type(group[0])
-        if is_record(cls):  # a plain data class, such as a dataclass
+        if is_record(type(group[0])):  # a plain data class, such as a dataclass
             return self._describe_records(group, max_depth, nesting)
+        return self._describe_by_components(group, max_depth, nesting)
 
+    def _describe_by_components(
+        self, group: Column, max_depth: int, nesting: Nesting
+    ) -> list[Any] | None:
+        """Describe many containers, dates or numpy values of one type, by lists of their parts.
+
+        For example, many dicts become one list (a *column*) of all their keys and one of all their
+        values. Return None if the values cannot be split in this way.
+        """
         group_columns = columns.split_into_columns(group, nesting.max_length_for(group))
         if group_columns is None:
             return None
 
+        cls: type = type(group[0])
         self._record_bulk_values(group)  # to notice if a mutable object occurs twice
         self._record_module(package_of(cls))
 
-        description: list[Any] = ["group", library_name(cls) or cls.__name__]
-        inner_nesting = nesting.enter(group)
-        for column in group_columns:
-            description.append(self._describe_column(column, max_depth - 1, inner_nesting))
-        return description
+        type_name = library_name(cls) or cls.__name__
+        descriptions = self._describe_columns(group_columns, max_depth, nesting.enter(group))
+        return ["group", type_name, *descriptions]
+
+    def _describe_columns(self, parts: list[Column], max_depth: int, nesting: Nesting) -> list[Any]:
+        """Describe each of the lists that some values were split into, one level further down."""
+        return [self._describe_column(column, max_depth - 1, nesting) for column in parts]
 
     def _describe_records(
         self, records: Column, max_depth: int, nesting: Nesting
@@ -938,18 +985,16 @@ class Hasher:
         cls: type = type(records[0])
         self._record_bulk_values(records)  # to notice if a mutable object occurs twice
         self._record_module(package_of(cls))
-        description: list[Any] = ["group", self._describe_class(cls)]
+        class_description = self._describe_class(cls)
 
         # The attributes count as the user's data or as a library's, depending on the class.
         outer_context = self._context
         self._context = self._context_inside(records[0])
         try:
-            inner_nesting = nesting.enter(records)
-            for column in record_columns:
-                description.append(self._describe_column(column, max_depth - 1, inner_nesting))
+            descriptions = self._describe_columns(record_columns, max_depth, nesting.enter(records))
         finally:
             self._context = outer_context
-        return description
+        return ["group", class_description, *descriptions]
 
     def _needs_special_rule(self, group: Column) -> bool:
         """Return whether these values of one class must be hashed one by one, and not in bulk."""
@@ -963,10 +1008,15 @@ class Hasher:
         if cls not in BUILT_IN_TYPES and self._find_hash_by_class(group[0]):
             return True  # the user's ``hash_by`` option says how to hash them
 
-        # A dict with the key "__builtins__" holds the globals of a module. If a library's object
-        # refers to one, `_describe_dict` has to refuse it.
+        return cls is dict and self._has_forbidden_globals(group)
+
+    def _has_forbidden_globals(self, dicts: Column) -> bool:
+        """Return whether a library's object holds a module's ``globals()`` among these dicts.
+
+        `_describe_dict` has to refuse such a dict.
+        """
         is_inside_library_object = self._context is not _IN_USER_DATA
-        return cls is dict and is_inside_library_object and _any_has_key(group, "__builtins__")
+        return is_inside_library_object and _any_has_key(dicts, "__builtins__")
 
     def _split_records(self, records: Column, max_length: int) -> list[Column] | None:
         """Split instances of a plain data class into lists of their attribute names and values.
@@ -985,26 +1035,22 @@ class Hasher:
             return None
 
         attribute_columns = columns.split_into_columns(attribute_dicts, max_length)
-        if attribute_columns is None:
-            return None
-
-        # A cached property or the like must be hashed apart from the other attributes, which only
-        # works one by one.
-        _lengths, names, _values = attribute_columns
-        distinct_names = tuple(dict.fromkeys(names))
-        has_cache_attributes = cache_roles(cls, distinct_names)
-        if has_cache_attributes:
+        if attribute_columns is None or _has_cache_attribute(cls, attribute_columns):
             return None
 
         # Without ``__eq__``, code can tell an object from an equal copy. So each object gets a
         # serial number, by which it is recognized if it occurs again.
         if is_compared_by_identity(cls):
-            if not all(attribute_dicts):
-                return None  # an object without attributes may be a sentinel, like ``object()``
-            if not self._are_all_new(records):
-                return None  # a repeated object must keep its first serial number
+            if not self._can_number_in_bulk(records, attribute_dicts):
+                return None
             self._assign_numbers(records)
         return [*attribute_columns, other_contents]
+
+    def _can_number_in_bulk(self, records: Column, attribute_dicts: Column) -> bool:
+        """Return whether each of these objects may simply get the next serial number."""
+        if not all(attribute_dicts):
+            return False  # an object without attributes may be a sentinel, like ``object()``
+        return self._are_all_new(records)  # a repeated object must keep its first number
 
     def _are_all_new(self, records: Column) -> bool:
         """Return whether these objects are all distinct, and none has been described before."""
@@ -1045,7 +1091,12 @@ class Hasher:
         guessed_roles = cache_roles(cls, tuple(attrs))
         if not guessed_roles:
             return attrs
+        return self._set_caches_aside(cls, attrs, guessed_roles)
 
+    def _set_caches_aside(
+        self, cls: type, attrs: dict[str, Any], guessed_roles: Mapping[str, AttributeRole]
+    ) -> dict[str, Any]:
+        """Queue the attributes that prove to be caches, and return those that remain to hash."""
         remaining = dict(attrs)
         for name, guessed_role in guessed_roles.items():
             role = refine_role(cls, name, guessed_role, attrs[name])  # the value may disprove it
@@ -1110,27 +1161,17 @@ class Hasher:
         cache_owner_graphs = [self._graph, *self._cache_owner_graphs]
         key_digest, fingerprint = child._hash_cache_entry(deferred, cache_owner_graphs)
 
-        # Identify the entry by the value that contains it, and by its place in that value.
-        entry_id = digest_of(
-            [digest_without_caches, deferred.object_index, deferred.attribute, key_digest]
-        )
+        entry_id = deferred.id_within(digest_without_caches, key_digest)
         entry = CacheEntry(deferred.attribute, deferred.role, fingerprint.digest_without_caches)
         caches.all_entries[entry_id] = entry
         caches.all_entries.update(fingerprint.cache_entries)  # it may have caches of its own
 
-        # If a cached function has filled the entry, the key must be as it was before that call.
-        filled_by_function = find_fill(entry_id, entry)
-        if filled_by_function is not None:
-            # The attribute may have had an initial value, such as ``_is_loaded = False``.
-            initial_digest = filled_by_function.replaced_digest
-            if initial_digest:
-                caches.entries_in_key.append([entry_id, initial_digest])
-            return
-
-        # Otherwise the program has filled the entry, so its value belongs in the key.
-        caches.entries_in_key.append([entry_id, fingerprint.digest])
-        caches.first_error = caches.first_error or fingerprint.hashing_error
-        self._merge_child(child)  # take over the code and files that the value refers to
+        fill_by_cached_function = find_fill(entry_id, entry)
+        if fill_by_cached_function is None:
+            caches.include_in_key(entry_id, fingerprint)
+            self._merge_child(child)  # take over the code and files that the value refers to
+        else:  # the key must be as it was before that function ran
+            caches.include_initial_value(entry_id, fill_by_cached_function.replaced_digest)
 
     def _hash_with_volatile_state(
         self, digest_without_caches: bytes, cache_entries: list[list[bytes]]
@@ -1198,8 +1239,8 @@ class Hasher:
         if is_from_torch and hasattr(value, "requires_grad"):
             self.has_tensors = True
 
-        is_numpy_array = type_name == "numpy.ndarray"
-        if is_numpy_array and value.dtype.kind == "O" and not value.dtype.metadata:
+        is_array_of_objects = type_name == "numpy.ndarray" and value.dtype.kind == "O"
+        if is_array_of_objects and not value.dtype.metadata:
             return self._describe_object_array(value)
 
         # The type's serializer splits a value into components. Some serializers have a separate
@@ -1276,10 +1317,8 @@ class Hasher:
         Return None for a callable that must be described like any other object, such as a partial.
         """
         cls: Any = type(value)
-        if issubclass(cls, StandsFor):  # another function that tiercluster caches
-            name = f"{module_of(value)}.{getattr(value, '__qualname__', '')}"
-            symbol = Symbol(SymbolKind.DECORATOR_OPTIONS, name)
-            return ["cached", self._add_definition(value, symbol)]
+        if issubclass(cls, StandsFor):
+            return self._describe_cached_function(value)
         if cls in _METHOD_DESCRIPTORS:  # such as `str.upper`
             return ["method", self._describe_class(value.__objclass__), value.__name__]
 
@@ -1300,6 +1339,12 @@ class Hasher:
             return None
         return self._describe_wrapper(value, wrapped, max_depth)
 
+    def _describe_cached_function(self, function: Any) -> list[Any]:
+        """Describe another function that tiercluster caches, and record it to be hashed later."""
+        name = f"{module_of(function)}.{getattr(function, '__qualname__', '')}"
+        symbol = Symbol(SymbolKind.DECORATOR_OPTIONS, name)
+        return ["cached", self._add_definition(function, symbol)]
+
     def _describe_function(self, function: FunctionType) -> list[Any]:
         """Describe a Python function by its name, and record it so that its code is hashed."""
         # Inside an object such as a web request, a library's closure may refer to the whole
@@ -1316,20 +1361,23 @@ class Hasher:
         """
         cls: type = type(wrapper)
         self._record_module(package_of(cls))
-
-        # The values in a `functools.lru_cache` can become outdated, so record it for later checks.
         if cls is LRU_CACHE_WRAPPER:
-            function_name = str(getattr(wrapper, "__name__", "a function"))
-            self._add_definition(wrapper, Symbol(SymbolKind.MEMOIZED_HELPER, function_name))
+            self._record_lru_cache(wrapper)
 
-        # The library wrapt also keeps the decorator's own function. Other libraries give None here.
-        wrapt_decorator = peek_attribute(wrapper, "_self_wrapper")
+        wrapt_decorator = peek_attribute(wrapper, "_self_wrapper")  # None, except with wrapt
         functions = self._describe_items((wrapped, wrapt_decorator), max_depth)
+        options = self._describe_decorator_options(wrapper, max_depth)
+        return ["wrapper", cls.__name__, functions, options]
 
+    def _record_lru_cache(self, wrapper: Any) -> None:
+        """Record a `functools.lru_cache` for later checks, as its values can become outdated."""
+        function_name = str(getattr(wrapper, "__name__", "a function"))
+        self._add_definition(wrapper, Symbol(SymbolKind.MEMOIZED_HELPER, function_name))
+
+    def _describe_decorator_options(self, wrapper: Any, max_depth: int) -> list[Any]:
+        """Describe the options in a decorator's object, skipping those that cannot be hashed."""
         options = _decorator_options_of(wrapper)
-        context = _Context(OwnedBy.DECORATOR)
-        described_options = self._describe_state(wrapper, options, context, max_depth)
-        return ["wrapper", cls.__name__, functions, described_options]
+        return self._describe_state(wrapper, options, _Context(OwnedBy.DECORATOR), max_depth)
 
     def _add_definition(self, definition: Any, name: Symbol) -> str:
         """Record a function, class or module whose code must be hashed, and return its label."""
@@ -1396,25 +1444,25 @@ class Hasher:
                 return ["hint", self.describe(structure, max_depth)]
 
         # A proxy such as Flask's ``current_user`` would have the same hash for all users.
-        if spoofs_class(cls) or value.__class__ is not cls:
+        is_proxy = spoofs_class(cls) or value.__class__ is not cls
+        if is_proxy:
             raise TypeError(f"a {cls.__qualname__} is only a proxy for another object")
 
-        # joblib passes arrays to its workers as memory maps, which must hash like the arrays.
-        if cls.__name__ == "memmap" and cls is class_named("numpy:memmap"):
-            array = value.view(type(value).__base__)
-            return self._describe_by_type(array, max_depth)
+        is_memory_map = cls.__name__ == "memmap" and cls is class_named("numpy:memmap")
+        if is_memory_map:
+            return self._describe_memory_map(value, max_depth)
 
         # `DataFrame.itertuples` creates a new named tuple class each time, so use only its name.
-        if module_of(cls) == "pandas.core.frame" and issubclass(cls, tuple):
+        is_pandas_row = module_of(cls) == "pandas.core.frame" and issubclass(cls, tuple)
+        if is_pandas_row:
             return ["row", cls.__name__, self.describe(value._asdict(), max_depth)]
 
         if isinstance(value, PurePath):
             return self._describe_path(value, max_depth)
 
-        # Hash a context variable by its current value, unless it is only a decorator's internal.
+        # In a decorator's object, a context variable is only one of its internals.
         if cls is ContextVar and self._context.owned_by is not OwnedBy.DECORATOR:
-            self._require_rehashing()  # each thread and task has a value of its own
-            return ["context", *self._describe_items(_current_state_of(value), max_depth)]
+            return self._describe_context_variable(value, max_depth)
 
         parts = _identifying_parts(value)  # for an enum member, a method, a partial or a logger
         if parts is not None:
@@ -1423,6 +1471,16 @@ class Hasher:
         # Most objects are described by their attributes, but locks, API clients etc. are not.
         description = self._describe_without_state(value, max_depth)
         return description or self._describe_class_and_state(value, max_depth)
+
+    def _describe_memory_map(self, memory_map: Any, max_depth: int) -> Any:
+        """Describe a `numpy.memmap` as a plain array, since joblib's workers get arrays as maps."""
+        array = memory_map.view(type(memory_map).__base__)
+        return self._describe_by_type(array, max_depth)
+
+    def _describe_context_variable(self, variable: ContextVar[Any], max_depth: int) -> list[Any]:
+        """Describe a context variable by its current value."""
+        self._require_rehashing()  # each thread and task has a value of its own
+        return ["context", *self._describe_items(_current_state_of(variable), max_depth)]
 
     def _describe_path(self, path: PurePath, max_depth: int) -> list[Any]:
         """Describe a pathlib path alike on all machines, and record the file that it names."""
@@ -1526,24 +1584,29 @@ class Hasher:
         """Describe an HTTP API client by its settings, without its connections and credentials."""
         settings = self._read_client_settings(client)
         if settings.has_credentials_provider:
-            error = TypeError(
-                "its credentials are refreshed automatically, so tiercluster cannot tell which "
-                "account it uses"
-            )
-            if not self._tolerate_error(error, client):
-                raise error
+            self._refuse_unknown_account(client)
 
-        cls: type = type(client)
         self.has_client = True
         self.secrets |= settings.secrets
 
-        # The client may hold objects from outside its library, such as the user's hooks. They are
-        # hashed in the usual way.
-        state = State(attrs={}, extras=tuple(settings.external_objects))
-        external_objects = self._describe_state(
-            client, state, self._context_inside(client), max_depth
+        external_objects = self._describe_external_objects(client, settings, max_depth)
+        return ["client", self.describe_any_class(type(client)), settings.digest, external_objects]
+
+    def _refuse_unknown_account(self, client: Any) -> None:
+        """Raise TypeError for a client whose credentials change, unless errors are skipped here."""
+        error = TypeError(
+            "its credentials are refreshed automatically, so tiercluster cannot tell which "
+            "account it uses"
         )
-        return ["client", self.describe_any_class(cls), settings.digest, external_objects]
+        if not self._tolerate_error(error, client):
+            raise error
+
+    def _describe_external_objects(
+        self, client: Any, settings: Settings, max_depth: int
+    ) -> list[Any]:
+        """Describe what an API client holds from outside its library, such as the user's hooks."""
+        state = State(attrs={}, extras=tuple(settings.external_objects))
+        return self._describe_state(client, state, self._context_inside(client), max_depth)
 
     def _read_client_settings(self, client: Any) -> Settings:
         return Settings(client, self.scope.function)
@@ -1563,14 +1626,14 @@ class Hasher:
         is_anonymous_sentinel = (
             has_no_attributes and is_sentinel_class(type(value)) and not is_named_sentinel(value)
         )
-        if not is_anonymous_sentinel:
-            return state
+        return self._read_sentinel_state(value, state) if is_anonymous_sentinel else state
 
-        sentinel_state = self._sentinel_state(value)
-        if type(value) is SENTINEL:
-            # Code can read the name of a built-in ``sentinel("NAME")``, so hash that name as well.
-            return sentinel_state._replace(extras=(*sentinel_state.extras, *state.extras))
-        return sentinel_state
+    def _read_sentinel_state(self, sentinel: Any, own_state: State) -> State:
+        """Return the state to hash for a sentinel, including its name if it has one."""
+        state = self._sentinel_state(sentinel)
+        if type(sentinel) is SENTINEL:  # code can read the name of a built-in ``sentinel("NAME")``
+            return state._replace(extras=(*state.extras, *own_state.extras))
+        return state
 
     def _read_stream_state(self, stream: Any) -> State:
         """Return the state of a `BytesIO` or `StringIO`, and record its position separately."""
@@ -1615,7 +1678,8 @@ class Hasher:
             return _IN_USER_DATA
 
         owned_by, possible_connection = self._context
-        if owned_by is OwnedBy.USER and not is_stdlib_class(cls):
+        is_entering_library = owned_by is OwnedBy.USER and not is_stdlib_class(cls)
+        if is_entering_library:
             owned_by = OwnedBy.LIBRARY
 
         if possible_connection is None and _may_be_connection(value):  # keep the outermost one
@@ -1754,6 +1818,16 @@ def _may_be_split(records: Column, max_length: int) -> bool:
     return not has_too_many_items
 
 
+def _has_cache_attribute(cls: type, attribute_columns: list[Column]) -> bool:
+    """Return whether any instance of a class has a cached property or the like.
+
+    Such a cache must be hashed apart from the other attributes, which cannot be done in bulk.
+    """
+    _lengths, names, _values = attribute_columns
+    distinct_names = tuple(dict.fromkeys(names))
+    return bool(cache_roles(cls, distinct_names))
+
+
 def _extra_path_attributes(path: PurePath) -> dict[str, Any]:
     """Return whatever distinguishes a path object apart from its class and its text."""
     # pathlib's own attributes are only caches.
@@ -1777,12 +1851,10 @@ def _identifying_parts(value: Any) -> tuple[Any, ...] | None:
         case StandsFor():  # a tiercluster client or cached function, which names a substitute
             return (value._stands_for(),)
         case Enum():
-            # An ordinary member is identified by its name. A flag such as ``READ | WRITE``, or a
-            # member that the enum's ``_missing_`` hook has created, needs its value as well.
+            # A flag such as ``READ | WRITE``, or a member from ``_missing_``, needs its value too.
             is_declared_member = type(value).__members__.get(value._name_) is value
-            if is_declared_member and not isinstance(value, Flag):
-                return (value._name_, None)
-            return (value._name_, value._value_)
+            is_name_enough = is_declared_member and not isinstance(value, Flag)
+            return (value._name_, None if is_name_enough else value._value_)
         case MethodType():
             return (value.__func__, value.__self__)
         case BuiltinFunctionType():

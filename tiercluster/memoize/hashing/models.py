@@ -62,6 +62,9 @@ _WEIGHTS_FILE = re.compile(rb"\n\x08location\x12([\x80-\xff]?[\x00-\x7f])")
 # In MessagePack, as Polars writes it: the start of a pickle, and the length of a scanned path.
 _EMBEDDED_PICKLE = re.compile(rb"\x80[\x04\x05]\x95|\xcc\x80[\x04\x05]\xcc\x95")
 _SCANNED_PATH = re.compile(rb"\x81\xa5inner(?:([\xa0-\xbf])|\xd9(.)|\xda(..))", re.S)
+# In MessagePack, \xa4 starts a string of 4 bytes, and \x81 starts a map with one entry.
+_SCAN_NODE = b"\xa4Scan"
+_SCAN_OF_PATHS = b"\xa7sources\x81\xa5Paths"  # {"sources": {"Paths": ...}}
 
 
 class _UnloadedImage(NamedTuple):
@@ -191,16 +194,22 @@ def _tokenizer_state(tokenizer: Any) -> State:
     if not is_fast_tokenizer:
         return State(_sorted_without(attrs))
 
-    serialized = backend.to_str().encode()
-
-    def hash_backend() -> bytes:
-        return digest_of(_sorted_without(json.loads(serialized), ["truncation", "padding"]))
-
+    backend_digest = _hash_tokenizer_backend(backend)
     state = _sorted_without(attrs, _TOKENIZER_SOURCES)  # omit where it was loaded from
-    # Parsing the JSON is slow, so the hash is memoized.
-    state["_tokenizer"] = remembered(lambda: [b"tokenizer", serialized], hash_backend)
+    state["_tokenizer"] = backend_digest
     state["init_kwargs"] = _sorted_without(attrs["init_kwargs"], _TOKENIZER_SOURCES)
     return State(state)
+
+
+def _hash_tokenizer_backend(backend: Any) -> bytes:
+    """Hash a native tokenizer's JSON, without the settings that each call overwrites."""
+    serialized = backend.to_str().encode()
+
+    def parse_and_hash() -> bytes:
+        return digest_of(_sorted_without(json.loads(serialized), ["truncation", "padding"]))
+
+    # Parsing the JSON is slow, so the hash is memoized.
+    return remembered(lambda: [b"tokenizer", serialized], parse_and_hash)
 
 
 def _bare_tokenizer_state(tokenizer: Any) -> State:
@@ -265,20 +274,23 @@ _FlagRule = tuple[int, Callable[[str], bool]]  # a flag's bit number, and the te
 def _vocabulary_state(vocab: Any) -> State:
     """Return the state to hash for a spaCy vocabulary: its rules, vectors and edited words.
 
-    A vocabulary grows with each text that it sees, which must not change its hash. So a word is
-    included only if the program has changed its flags, as with ``is_stop = True``.
+    A vocabulary grows with each text that it sees, which must not change its hash. So the words
+    that the program has not edited are left out.
     """
-    # Each rule is a flag, such as IS_STOP, and the function that computes it for a word.
     getters = vocab.lex_attr_getters
-    rules = {
-        (flag, compute_flag) for flag, compute_flag in getters.items() if flag in _WORD_FLAG_IDS
-    }
+    edited_words = _edited_words(vocab, _flag_rules_among(getters))
+    extras = (getters, edited_words, vocab.vectors, vocab.lookups, vocab.get_noun_chunks)
+    return State({}, extras)
 
-    # spaCy's own rules always give the same answer for a word, so their answers are memoized. Other
-    # rules, such as the one that holds the stop words, may change.
-    fixed_rules = frozenset(
-        (flag, compute_flag) for flag, compute_flag in rules if package_of(compute_flag) == "spacy"
-    )
+
+def _flag_rules_among(getters: Mapping[int, Any]) -> set[_FlagRule]:
+    """Return each flag, such as IS_STOP, with the function that computes it for a word."""
+    return {(flag, applies) for flag, applies in getters.items() if flag in _WORD_FLAG_IDS}
+
+
+def _edited_words(vocab: Any, rules: set[_FlagRule]) -> list[tuple[str, int]]:
+    """Return the text and flags of each word that was edited, as with ``word.is_stop = True``."""
+    fixed_rules = _fixed_rules_among(rules)
     other_rules = rules - fixed_rules
 
     edited_words = []
@@ -286,9 +298,15 @@ def _vocabulary_state(vocab: Any) -> State:
         default_flags = _memoized_flags(word.text, fixed_rules) | _flags(word.text, other_rules)
         if word.flags != default_flags:
             edited_words.append((word.text, word.flags))
+    return sorted(edited_words)
 
-    extras = (getters, sorted(edited_words), vocab.vectors, vocab.lookups, vocab.get_noun_chunks)
-    return State({}, extras)
+
+def _fixed_rules_among(rules: set[_FlagRule]) -> frozenset[_FlagRule]:
+    """Return spaCy's own rules, which always give the same answer for a word.
+
+    Other rules, such as the one that holds the stop words, may change.
+    """
+    return frozenset((flag, applies) for flag, applies in rules if package_of(applies) == "spacy")
 
 
 def _flags(text: str, rules: Iterable[_FlagRule]) -> int:
@@ -315,20 +333,24 @@ def _onnx_session_state(session: Any) -> State:
 
     Attributes that the program has added to the session are included too.
     """
-    # The model's files are hashed only once for each session.
-    native_session = session._sess
-    if native_session not in _onnx_model_digests:
-        _onnx_model_digests[native_session] = digest(_onnx_file_digests(session))
-
+    model_digest = _onnx_model_digest(session)
     cls: type = type(session)
     added_by_program = _sorted_without(attributes(session), names_in_library(cls))
     extras = (
-        _onnx_model_digests[native_session],
+        model_digest,
         int(session.get_session_options().graph_optimization_level),
         session.get_providers(),
         session.get_provider_options(),
     )
     return State(added_by_program, extras)
+
+
+def _onnx_model_digest(session: Any) -> bytes:
+    """Return the hash of an ONNX session's model. Its files are read only once for each session."""
+    native_session = session._sess
+    if native_session not in _onnx_model_digests:
+        _onnx_model_digests[native_session] = digest(_onnx_file_digests(session))
+    return _onnx_model_digests[native_session]
 
 
 def _onnx_file_digests(session: Any) -> Iterator[bytes]:
@@ -341,9 +363,13 @@ def _onnx_file_digests(session: Any) -> Iterator[bytes]:
         model = model_path.read_bytes()
         yield _hash_loaded_file(model_path)
 
-    weights_files = {_weights_file_name(match) for match in _WEIGHTS_FILE.finditer(model)}
-    for name in sorted(weights_files):
+    for name in _weights_files_of(model):
         yield _hash_loaded_file(model_path.parent / name)
+
+
+def _weights_files_of(model: bytes) -> list[str]:
+    """Return the names of the files in which an ONNX model keeps further weights."""
+    return sorted({_weights_file_name(match) for match in _WEIGHTS_FILE.finditer(model)})
 
 
 def _weights_file_name(match: re.Match[bytes]) -> str:
@@ -388,16 +414,21 @@ def _lazy_frame_state(frame: Any) -> State:
     """Return a Polars LazyFrame's query plan, and the paths of the files that it will read."""
     plan = frame.serialize()
     _refuse_python_functions(plan)
-
-    paths = []
-    for source in _scanned_sources(plan):
-        paths.append(source)
-        paths += sorted(glob.glob(source, recursive=True))  # a source may be a pattern
+    paths = _with_glob_matches(_scanned_sources(plan))
 
     # The plan replaces the native object in ``_ldf``.
     attrs = {name: value for name, value in attributes(frame).items() if name != "_ldf"}
     data_paths = tuple(DataPath(path) for path in dict.fromkeys(paths))
     return State(attrs, extras=(plan, digest_of(paths)), paths=data_paths)
+
+
+def _with_glob_matches(sources: list[str]) -> list[str]:
+    """Return each path or glob pattern, followed by the paths that match it."""
+    paths = []
+    for source in sources:
+        paths.append(source)
+        paths += sorted(glob.glob(source, recursive=True))
+    return paths
 
 
 def _scanned_sources(plan: bytes) -> list[str]:
@@ -407,21 +438,23 @@ def _scanned_sources(plan: bytes) -> list[str]:
         TypeError: The plan reads something other than local files and in-memory frames.
     """
     sources = [_scanned_path(match) for match in _SCANNED_PATH.finditer(plan)]
-
-    # Count all "Scan" nodes, and those of the form {"sources": {"Paths": ...}}. The plan is in
-    # MessagePack, where \xa4 starts a string of 4 bytes, and \x81 starts a map with one entry.
-    scan_count = plan.count(b"\xa4Scan")
-    file_scan_count = plan.count(b"\xa7sources\x81\xa5Paths")
-
-    # The format is undocumented, so refuse any plan that does not look as expected.
-    found_all_sources = scan_count == file_scan_count and len(sources) >= file_scan_count
-    has_known_input = file_scan_count > 0 or b"DataFrameScan" in plan
-    if not (found_all_sources and has_known_input):
+    if not _has_found_all_sources(plan, source_count=len(sources)):
         raise TypeError("the sources of this LazyFrame cannot be inspected; collect() it")
-
     if any("://" in source for source in sources):
         raise TypeError("this LazyFrame scans a URL, which cannot be checked for changes")
     return sources
+
+
+def _has_found_all_sources(plan: bytes, source_count: int) -> bool:
+    """Return whether a Polars plan reads only in-memory frames and the paths that we have found.
+
+    The format is undocumented, so any plan that does not look as expected gives False.
+    """
+    scan_count = plan.count(_SCAN_NODE)
+    file_scan_count = plan.count(_SCAN_OF_PATHS)
+    has_path_for_each_scan = scan_count == file_scan_count and source_count >= file_scan_count
+    has_known_input = file_scan_count > 0 or b"DataFrameScan" in plan
+    return has_path_for_each_scan and has_known_input
 
 
 def _scanned_path(match: re.Match[bytes]) -> str:
@@ -448,13 +481,7 @@ def _image_file_state(image: Any) -> State:
         raise TypeError("the image has several frames; pass its Path, or a copy() of each frame")
 
     exif = {"_exif": None if image._exif is None else image._exif.tobytes()}
-    attrs = _sorted_without(attributes(image), _IMAGE_INTERNALS)
-    # Hash the name as bytes, since a str that names a file would make that file an input too.
-    attrs["filename"] = os.fsencode(image.filename)
-    # Hash only the contents of a TIFF's tables of tags, since Pillow numbers each table.
-    for name in attrs.keys() & _TIFF_TAG_TABLES:
-        if isinstance(attrs[name], Mapping):
-            attrs[name] = sorted(attrs[name].items())
+    attrs = _image_attributes(image)
 
     are_pixels_loaded = image._im is not None
     if not are_pixels_loaded:  # hash the file
@@ -469,6 +496,20 @@ def _image_file_state(image: Any) -> State:
     return State(attrs | exif, extras=(image.copy(),))  # a copy is hashed by its pixels
 
 
+def _image_attributes(image: Any) -> dict[str, Any]:
+    """Return the attributes of a Pillow image, in the form in which they are hashed."""
+    attrs = _sorted_without(attributes(image), _IMAGE_INTERNALS)
+
+    # Hash the name as bytes, since a str that names a file would make that file an input too.
+    attrs["filename"] = os.fsencode(image.filename)
+
+    # Hash only the contents of a TIFF's tables of tags, since Pillow numbers each table.
+    for name in attrs.keys() & _TIFF_TAG_TABLES:
+        if isinstance(attrs[name], Mapping):
+            attrs[name] = sorted(attrs[name].items())
+    return attrs
+
+
 def _remember_unloaded(image: Any, attrs: dict[str, Any]) -> _UnloadedImage:
     """Take a snapshot of a Pillow image whose pixels are not loaded yet.
 
@@ -478,16 +519,22 @@ def _remember_unloaded(image: Any, attrs: dict[str, Any]) -> _UnloadedImage:
     if id(image) not in _unloaded_images:
         weakref.finalize(image, _unloaded_images.pop, id(image), None)
 
-    # Loading changes some attributes in place, so copy them. If two attributes hold one object,
-    # they must share one copy, because the hash tells a shared object from two equal ones.
-    copies_by_id = {id(value): copy(value) for value in attrs.values()}
     snapshot = _UnloadedImage(
-        attrs={name: copies_by_id[id(value)] for name, value in attrs.items()},
+        attrs=_copy_values(attrs),  # loading changes some of them in place
         file_digest=digest([content]),
         source=image.filename or content,
     )
     _unloaded_images[id(image)] = snapshot
     return snapshot
+
+
+def _copy_values(attrs: dict[str, Any]) -> dict[str, Any]:
+    """Make a shallow copy of each attribute. Two that hold the same object share one copy.
+
+    That matters because the hash tells a shared object from two equal ones.
+    """
+    copies_by_id = {id(value): copy(value) for value in attrs.values()}
+    return {name: copies_by_id[id(value)] for name, value in attrs.items()}
 
 
 def _still_matches_file(image: Any, unloaded: _UnloadedImage) -> bool:
@@ -497,9 +544,11 @@ def _still_matches_file(image: Any, unloaded: _UnloadedImage) -> bool:
         content = source if isinstance(source, bytes) else Path(source).read_bytes()
     except OSError:
         return False
-    if digest([content]) != unloaded.file_digest:
-        return False
+    return digest([content]) == unloaded.file_digest and _equals_image_in(content, image)
 
+
+def _equals_image_in(content: bytes, image: Any) -> bool:
+    """Return whether loading a file's content gives the same pixels and attribute names."""
     with import_module("PIL.Image").open(io.BytesIO(content)) as reopened:
         reopened.load()
         return bool(reopened == image) and _public_names(reopened) == _public_names(image)
@@ -521,7 +570,11 @@ def _read_whole_file(file: Any) -> bytes:
     if type(getattr(file, "raw", file)) is io.FileIO:
         size = os.fstat(file.fileno()).st_size
         return system.pread(file.fileno(), size, 0)
+    return _read_by_seeking(file)
 
+
+def _read_by_seeking(file: Any) -> bytes:
+    """Read a file from its start, and then go back to its previous position."""
     position = file.tell()
     try:
         file.seek(0)

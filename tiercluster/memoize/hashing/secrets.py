@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any, Final
 
@@ -131,14 +131,18 @@ def _is_surely_credential(name: str, value: str) -> bool:
     if _AMBIGUOUS_NAME().search(name):
         return bool(_ISSUED_TOKEN().fullmatch(value)) and is_random(name, value)
 
-    # A short word or number may be data, unless it looks like an API key, as "sk-test" does.
-    looks_like_api_key = name.upper().endswith("KEY") and not value.isalnum()
-    is_short_word = len(value) < MIN_KEY_CHARS and _WORDS_OR_NUMBER().fullmatch(value)
-    if is_short_word and not looks_like_api_key:
+    if _may_be_ordinary_word(name, value):
         return False
 
     is_path_of_credentials = os_path.exists(value)
     return not is_path_of_credentials
+
+
+def _may_be_ordinary_word(name: str, value: str) -> bool:
+    """Return whether a value is a short word or number, and not an API key such as "sk-test"."""
+    looks_like_api_key = name.upper().endswith("KEY") and not value.isalnum()
+    is_short_word = len(value) < MIN_KEY_CHARS and bool(_WORDS_OR_NUMBER().fullmatch(value))
+    return is_short_word and not looks_like_api_key
 
 
 def masked(text: str, variables: Mapping[str, str], left_out: dict[str, str]) -> str:
@@ -174,15 +178,17 @@ def masked_attributes(attrs: dict[str, Any], left_out: dict[str, str]) -> dict[s
 
     result = dict(attrs)
     for name, value in attrs.items():
-        if not may_hold_secret(name):
-            continue
-        if type(value) is not dict:
-            result[name] = mask(value)
-            continue
-
-        # Keep the original dict unless it holds a credential. The hash records whether the same
-        # dict occurs twice in a value, which a copy would hide.
-        holds_credential = any(mask(item) is not item for item in value.values())
-        if holds_credential:
-            result[name] = {header: mask(item) for header, item in value.items()}
+        if may_hold_secret(name):
+            result[name] = _masked_dict(value, mask) if type(value) is dict else mask(value)
     return result
+
+
+def _masked_dict(headers: dict[Any, Any], mask: Callable[[Any], Any]) -> dict[Any, Any]:
+    """Apply ``mask`` to a dict's values. Return the dict itself if that changes nothing.
+
+    The hash records whether the same dict occurs twice in a value, which a copy would hide.
+    """
+    holds_credential = any(mask(item) is not item for item in headers.values())
+    if not holds_credential:
+        return headers
+    return {header: mask(item) for header, item in headers.items()}

@@ -93,13 +93,15 @@ def state_of(value: Any) -> State:
         attrs = _attributes(value)
         contents = _CONTENT_READERS[base](value)
         return State(attrs, extras=(contents,), is_read_directly=True)
-    if hasattr(base, "__next__"):
-        raise TypeError(f"a {cls.__qualname__} cannot be read without consuming it")
-    if cls is SENTINEL:  # a built-in ``sentinel("NAME")``
-        return State({}, (value.__module__, value.__name__, repr(value)), is_read_directly=True)
 
-    # The user's immutable class, such as a SymPy expression, is built from arguments of `__new__`.
-    if base is object and is_user_code(cls) and _is_immutable_class(cls):
+    is_iterator = hasattr(base, "__next__")
+    if is_iterator:
+        raise TypeError(f"a {cls.__qualname__} cannot be read without consuming it")
+    if cls is SENTINEL:
+        return _state_of_sentinel(value)
+
+    is_users_immutable = base is object and is_user_code(cls) and _is_immutable_class(cls)
+    if is_users_immutable:
         return _state_of_immutable(value)
 
     # A pure Python object keeps all its state in attributes. Read those directly, unless a library
@@ -169,6 +171,11 @@ def _state_from_attributes(value: Any) -> State:
     return State(attrs, is_read_directly=True)
 
 
+def _state_of_sentinel(value: Any) -> State:
+    """Return the state of a built-in ``sentinel("NAME")``: its module, name and text."""
+    return State({}, extras=(value.__module__, value.__name__, repr(value)), is_read_directly=True)
+
+
 def _state_of_immutable(value: Any) -> State:
     """Return the state of an immutable object, such as a SymPy expression.
 
@@ -201,11 +208,8 @@ def is_record(cls: type) -> bool:
 
     Many instances of such a class can be hashed together, by their attributes alone.
     """
-    has_special_rule = any(
-        _overrides(cls, method) for method in ("__cache_key__", "__call__", "__class__")
-    )
-    if has_special_rule or registered_shape(cls):
-        return False  # such a class is not hashed by its attributes
+    if _has_special_hashing_rule(cls):
+        return False
 
     builtin_base = native_base(cls)  # the nearest base class that is implemented in C
     if cls in (dict, tuple):
@@ -216,9 +220,22 @@ def is_record(cls: type) -> bool:
         return True
     if builtin_base is object and not is_user_code(cls):
         return False  # an ordinary class from a library may hold anything
+    return _has_only_harmless_bases(cls)
 
-    # Base classes such as `ABC` and `Generic` are harmless. One from a third-party library may give
-    # the object more than plain data.
+
+def _has_special_hashing_rule(cls: type) -> bool:
+    """Return whether a class's objects are hashed by something other than their attributes."""
+    has_special_method = any(
+        _overrides(cls, method) for method in ("__cache_key__", "__call__", "__class__")
+    )
+    return has_special_method or bool(registered_shape(cls))
+
+
+def _has_only_harmless_bases(cls: type) -> bool:
+    """Return whether each base is the user's, or a simple one such as `ABC` or `Generic`.
+
+    A base from a third-party library may give the object more than plain data.
+    """
     base_packages = {package_of(base) for base in cls.__mro__ if not is_user_code(base)}
     return base_packages <= _RECORD_PACKAGES
 
@@ -290,19 +307,22 @@ def find_singletons(cls: type) -> dict[str, Any]:
     An example is ``polars.col``. The name of such an object is enough to identify it.
     """
     module = module_of(cls)
-    if is_user_code(cls) or module == "builtins":
-        return {}
-
-    # A name is not enough for a mutable object or a proxy, such as Abseil's FLAGS, because the
-    # program may store its own settings in it.
-    is_mutable = cls.__hash__ is None
-    if is_mutable or is_proxy(cls):
+    if is_user_code(cls) or module == "builtins" or _may_hold_program_settings(cls):
         return {}
 
     module_globals = globals_in(sys.modules.get(module)).copy()
     return {
         f"{module}.{name}": value for name, value in module_globals.items() if type(value) is cls
     }
+
+
+def _may_hold_program_settings(cls: type) -> bool:
+    """Return whether the program may store data in a library's global, as in Abseil's FLAGS.
+
+    The name of such a global is not enough to identify it.
+    """
+    is_mutable = cls.__hash__ is None
+    return is_mutable or is_proxy(cls)
 
 
 @lru_cache(MAX_CLASSES)
@@ -398,13 +418,12 @@ def _state_from_reduction(value: Any, library_class: type, reduction: _Reduction
     """
     pickled_attrs, other_state = _split_pickled_state(reduction.state, value)
 
-    # A pydantic model nests its fields, and its cached properties, under the key "__dict__".
-    if type(pickled_attrs.get("__dict__")) is dict:
+    has_pydantic_fields = type(pickled_attrs.get("__dict__")) is dict
+    if has_pydantic_fields:  # a model nests them, and its cached properties, under this key
         fields = _without_private_caches(library_class, pickled_attrs["__dict__"])
         pickled_attrs = pickled_attrs | {"__dict__": fields}
 
-    # Everything that is not a named attribute.
-    extras = (
+    unnamed_parts = (
         reduction.constructor,
         reduction.arguments,
         other_state,
@@ -417,7 +436,7 @@ def _state_from_reduction(value: Any, library_class: type, reduction: _Reduction
     omitted_attrs |= _data_missing_from_pickle(value, reduction, pickled_attrs | omitted_attrs)
 
     attrs = without_wraps_metadata(pickled_attrs | omitted_attrs)
-    return State(attrs, extras, names_not_in_pickle=omitted_attrs.keys())
+    return State(attrs, extras=unnamed_parts, names_not_in_pickle=omitted_attrs.keys())
 
 
 def _split_pickled_state(state: Any, value: Any) -> tuple[dict[str, Any], Any]:
@@ -473,8 +492,11 @@ def _reduce(library_class: Any, value: Any) -> Any:
         return library_class.__reduce_ex__(value, _PICKLE_PROTOCOL)
     if defines_reduce:
         return library_class.__reduce__(value)
+    return _default_reduction(library_class, value)
 
-    # Otherwise, do what `object.__reduce_ex__` does.
+
+def _default_reduction(library_class: Any, value: Any) -> tuple[Any, ...]:
+    """Do what `object.__reduce_ex__` does: return the class, its arguments, and the state."""
     if _overrides(library_class, "__getstate__"):
         state = library_class.__getstate__(value)
     else:

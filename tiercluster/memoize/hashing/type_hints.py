@@ -36,25 +36,33 @@ def type_structure(hint: Any, enclosing_ids: tuple[int, ...] = ()) -> Any:
     if id(hint) in enclosing_ids:  # an alias that refers to itself
         return ("again", enclosing_ids.index(id(hint)))
 
-    # ``Tuple`` and ``Tuple[()]`` have the same origin and arguments, and differ only in their type.
-    hint_type_name = type(hint).__name__
     origin = get_origin(hint)
-    if origin is not None and origin is not hint:  # a hint with arguments, such as ``list[int]``
-        is_unpacked = getattr(hint, "__unpacked__", False)  # as in ``*tuple[int]``
-        parts = type_structure([origin, *get_args(hint)], enclosing_ids)
-        return ("unpacked" if is_unpacked else "generic", hint_type_name, parts)
+    if origin is not None and origin is not hint:
+        return _generic_structure(hint, origin, enclosing_ids)
 
     if type(hint) in (list, tuple):  # such as the parameters of a `Callable`
         parts = [type_structure(part, enclosing_ids) for part in hint]
-        return (hint_type_name, *parts)
+        return (type(hint).__name__, *parts)
 
     if not isinstance(hint, type) and _is_typing_constant(hint):
         return ("constant", repr(hint))
-
-    # A `TypeVar`, `NewType` or alias may share its name with another, so describe its definition.
-    if module_of(type(hint)) in _DEFINING_MODULES and hint_type_name in _DEFINING_ATTRIBUTES:
+    if _is_named_definition(hint):
         return _definition_structure(hint, enclosing_ids)
     return _pydantic_structure(hint)
+
+
+def _generic_structure(hint: Any, origin: Any, enclosing_ids: tuple[int, ...]) -> tuple[Any, ...]:
+    """Break down a hint with arguments, such as ``list[int]``, whose origin is ``list``."""
+    is_unpacked = getattr(hint, "__unpacked__", False)  # as in ``*tuple[int]``
+    parts = type_structure([origin, *get_args(hint)], enclosing_ids)
+    # ``Tuple`` and ``Tuple[()]`` have the same origin and arguments, and differ only in their type.
+    return ("unpacked" if is_unpacked else "generic", type(hint).__name__, parts)
+
+
+def _is_named_definition(hint: Any) -> bool:
+    """Return whether a hint is a `TypeVar`, an alias or the like, whose name may not be unique."""
+    cls = type(hint)
+    return module_of(cls) in _DEFINING_MODULES and cls.__name__ in _DEFINING_ATTRIBUTES
 
 
 def _definition_structure(hint: Any, enclosing_ids: tuple[int, ...]) -> tuple[Any, ...]:

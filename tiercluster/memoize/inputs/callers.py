@@ -75,20 +75,17 @@ def find_caller(frame: FrameType | None, *, ignore_libraries: bool = False) -> C
     # In a thread pool, stop at `run_job`: the frames above it belong to the pool, not to the job.
     while frame is not None and frame.f_code is not run_job.__code__:
         role = role_of(frame.f_code.co_filename)
-        if role is CodeRole.USER_OR_LIBRARY and caller is None:
-            # This is the nearest frame outside the standard library, so it is the caller.
+        if role is CodeRole.TIERCLUSTER:
+            return caller  # None if tiercluster itself has made the access
+        if role is CodeRole.IMPORT_SYSTEM:
+            return caller if caller is Caller.USER else None  # A library's import does not matter.
+        if role is CodeRole.EVENT_LOOP:
+            break  # The frames further up are unrelated to the current task.
+
+        if caller is None and role is CodeRole.USER_OR_LIBRARY:
             caller = Caller.USER if is_user_frame(frame) else Caller.LIBRARY
             if ignore_libraries and caller is Caller.LIBRARY:
                 return None
-        elif role is CodeRole.TIERCLUSTER:
-            # We have reached the code that called the cached function. If no caller was found on
-            # the way, tiercluster itself has made the access, and the answer is None.
-            return caller
-        elif role is CodeRole.EVENT_LOOP:
-            break  # The frames further up are unrelated to the current task.
-        elif role is CodeRole.IMPORT_SYSTEM:
-            # What a module reads during its import matters only if it is the user's module.
-            return caller if caller is Caller.USER else None
         frame = frame.f_back
 
     # If there were only frames of the standard library, the user must have scheduled one of its

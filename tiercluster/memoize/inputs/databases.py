@@ -12,6 +12,7 @@ from tiercluster.platforms.paths import os_path
 
 _FILE_BACKENDS = ("sqlite", "duckdb")
 _DUCKDB_SUFFIXES = (".duckdb", ".ddb", ".db")
+_VIEWS_QUERY = "SELECT sql FROM duckdb_views() WHERE NOT internal"
 _QUOTED = re.compile(r"'([^']+)'|\"([^\"]+)\"")
 
 
@@ -69,22 +70,26 @@ def _read_views(name: str) -> list[str]:
     if duckdb is None:
         return []
 
-    # The safest settings come first: if the file turns out to be SQLite's, DuckDB must not download
-    # an extension for it. But if the program has this database open, DuckDB refuses any settings
-    # that differ from the program's. So the usual ones are tried next.
-    attempts: list[dict[str, Any]] = [
+    for settings in _duckdb_settings_to_try():
+        try:
+            with duckdb.connect(name, **settings) as connection:
+                return _query_duckdb(connection, _VIEWS_QUERY)
+        except duckdb.ConnectionException:  # the program has it open with other settings
+            continue
+        except duckdb.Error:
+            return []
+    return []
+
+
+def _duckdb_settings_to_try() -> list[dict[str, Any]]:
+    """Return the arguments with which to try opening a DuckDB file, the safest first.
+
+    If the file turns out to be SQLite's, DuckDB must not download an extension for it. But if the
+    program has the database open, DuckDB refuses any settings that differ from the program's. So
+    the usual ones are tried next.
+    """
+    return [
         {"read_only": True, "config": {"autoinstall_known_extensions": False}},
         {"read_only": True},
         {},
     ]
-    for settings in attempts:
-        try:
-            with duckdb.connect(name, **settings) as connection:
-                return _query_duckdb(
-                    connection, "SELECT sql FROM duckdb_views() WHERE NOT internal"
-                )
-        except duckdb.ConnectionException:
-            continue
-        except duckdb.Error:
-            break
-    return []

@@ -67,34 +67,32 @@ class DependsOn:
         self._urls: list[str] = []
         self._getters: list[_ValueGetter] = []
         for dependency in dependencies:
-            if isinstance(dependency, str):
-                self._add_string(dependency)
-            elif isinstance(dependency, os.PathLike):
-                self._paths.append(os.fspath(dependency))
-            elif isinstance(dependency, type | ModuleType):
-                self._add_class_or_module(dependency)
-            elif callable(dependency) and not inspect.iscoroutinefunction(dependency):
-                self._add_function(dependency, parameters)
-            else:
-                raise TypeError(
-                    f"depends_on takes strings, paths and plain functions, not {dependency!r}"
-                )
+            self._add(dependency, parameters)
 
         self.arguments = {name for getter in self._getters for name in getter.parameters}
+
+    def _add(self, dependency: Dependency, cached_parameters: Collection[str]) -> None:
+        """Add one entry of ``depends_on``, according to its type."""
+        if isinstance(dependency, str):
+            self._add_string(dependency)
+        elif isinstance(dependency, os.PathLike):
+            self._paths.append(os.fspath(dependency))
+        elif isinstance(dependency, type | ModuleType):
+            self._add_class_or_module(dependency)
+        elif callable(dependency) and not inspect.iscoroutinefunction(dependency):
+            self._add_function(dependency, cached_parameters)
+        else:
+            raise TypeError(
+                f"depends_on takes strings, paths and plain functions, not {dependency!r}"
+            )
 
     def _add_string(self, text: str) -> None:
         """Add a dependency that is written as ``env:NAME``, ``package:NAME``, a URL or a path."""
         match text.partition(":"):
             case "env", ":", name:
-                symbol = Symbol(SymbolKind.ENVIRONMENT_VARIABLE, name)
-                self._getters.append(_ValueGetter(symbol, partial(os.getenv, name)))
+                self._add_environment_variable(name)
             case "package", ":", name:
-                version = distribution_version(name)
-                if not version:
-                    raise ValueError(
-                        f"depends_on= lists {text!r}, but {name!r} is not an installed package"
-                    )
-                self._add_package_version(name, version)
+                self._add_installed_package(name)
             case "http" | "https", ":", _:
                 self._urls.append(text)
             case scheme, ":", rest if rest.startswith("//"):
@@ -104,6 +102,20 @@ class DependsOn:
                 )
             case _:
                 self._paths.append(os_path.expanduser(text))
+
+    def _add_environment_variable(self, name: str) -> None:
+        symbol = Symbol(SymbolKind.ENVIRONMENT_VARIABLE, name)
+        self._getters.append(_ValueGetter(symbol, partial(os.getenv, name)))
+
+    def _add_installed_package(self, name: str) -> None:
+        """Depend on the version of a package. Raise ValueError if it is not installed."""
+        version = distribution_version(name)
+        if not version:
+            entry = f"package:{name}"
+            raise ValueError(
+                f"depends_on= lists {entry!r}, but {name!r} is not an installed package"
+            )
+        self._add_package_version(name, version)
 
     def _add_class_or_module(self, definition: type | ModuleType) -> None:
         """Depend on the code of a class or module, or on the version of its library."""
@@ -136,21 +148,12 @@ class DependsOn:
         """
         name = getattr(function, "__name__", type(function).__name__)
         is_lambda = name == "<lambda>"
-        all_parameters = signature_of(function, follow_wrapped=True).parameters.values()
-        parameters = [parameter for parameter in all_parameters if parameter.kind not in VARIADIC]
+        parameters = _named_parameters(function)
 
-        # The function can be called only if we have an argument for each required parameter.
-        missing = [
-            parameter.name
-            for parameter in parameters
-            if parameter.default is parameter.empty and parameter.name not in cached_parameters
-        ]
+        missing = _missing_arguments(parameters, available=cached_parameters)
         if not missing:
-            passed = [
-                parameter.name for parameter in parameters if parameter.name in cached_parameters
-            ]
-            symbol = Symbol(SymbolKind.FUNCTION_RESULT, f"{name}()")
-            self._getters.append(_ValueGetter(symbol, function, passed))
+            passed = [each.name for each in parameters if each.name in cached_parameters]
+            self._add_function_result(function, name, passed)
         elif is_lambda:  # A lambda is written only to be called, so this must be a mistake.
             raise ValueError(
                 f"a lambda in depends_on= takes {missing[0]!r}, which is not an argument of "
@@ -162,6 +165,13 @@ class DependsOn:
         # code too.
         if parameters and not is_lambda:
             self.code.append(function)
+
+    def _add_function_result(
+        self, function: Callable[..., Any], name: str, parameters: Sequence[str]
+    ) -> None:
+        """Depend on what a function returns when it gets the arguments named in ``parameters``."""
+        symbol = Symbol(SymbolKind.FUNCTION_RESULT, f"{name}()")
+        self._getters.append(_ValueGetter(symbol, function, parameters))
 
     def values(self, arguments: Mapping[str, Any] | None) -> Iterator[tuple[Symbol, Any]]:
         """Yield the symbol and current value of each environment variable, package and function.
@@ -196,6 +206,20 @@ class DependsOn:
         for url in self._urls:
             symbol = Symbol(SymbolKind.URL, _URL_SECRETS.sub("", url))
             yield symbol, _fetch_version(url, label=symbol)
+
+
+def _named_parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
+    """Return a function's parameters, apart from ``*args`` and ``**kwargs``."""
+    parameters = signature_of(function, follow_wrapped=True).parameters.values()
+    return [parameter for parameter in parameters if parameter.kind not in VARIADIC]
+
+
+def _missing_arguments(
+    parameters: Sequence[inspect.Parameter], available: Collection[str]
+) -> list[str]:
+    """Return the names of the required parameters for which no argument is available."""
+    required = [parameter.name for parameter in parameters if parameter.default is parameter.empty]
+    return [name for name in required if name not in available]
 
 
 def _fetch_version(url: str, label: str) -> str:

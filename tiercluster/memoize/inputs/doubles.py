@@ -99,12 +99,19 @@ def _replacement_of(owner: object, attribute: str) -> Replacement:
     answers_digest = digest_of(answers.describe(new_value))
     token = identity + answers_digest.hex()
 
-    # If the owner is the user's own module or class, the key already covers each attribute that the
-    # cached function uses. In a library it does not, so list the user's code that was patched in.
-    fakes = []
-    if not _is_hand_written(owner):
-        fakes = [value for value in (new_value, *answers.functions) if _is_hand_written(value)]
+    fakes = _fakes_outside_key(owner, [new_value, *answers.functions])
     return Replacement(attribute, token, fakes)
+
+
+def _fakes_outside_key(owner: object, patched_in: list[Any]) -> list[Any]:
+    """Return the user's code that a test has patched into a library, which the key would miss.
+
+    If the owner is the user's own module or class, the key already covers each attribute that the
+    cached function uses.
+    """
+    if _is_hand_written(owner):
+        return []
+    return [value for value in patched_in if _is_hand_written(value)]
 
 
 def _is_hand_written(value: Any) -> bool:
@@ -148,12 +155,8 @@ class _MockAnswers:
             return []
         self._visited.add(id(mock))
 
-        state = attributes(mock)
-        set_by_test = {name: value for name, value in state.items() if _is_setting(name, value)}
-        child_mocks = state["_mock_children"]
-
         pairs = []
-        for name, value in sorted((child_mocks | set_by_test).items()):
+        for name, value in _children_and_settings(mock):
             description = self.describe(value) if _is_mock(value) else self._describe_answer(value)
             # Merely accessing ``mock.x`` creates a child mock, whose description is empty. Skip it,
             # so that using a mock does not change the cache key.
@@ -171,6 +174,14 @@ class _MockAnswers:
         mock_classes = [class_named(name) for name in _MOCK_CLASSES]
         hash_by = {cls: self.describe for cls in mock_classes if cls is not None}
         return [_token_for(value), Hasher(Labels(), hash_by).digest(value)]
+
+
+def _children_and_settings(mock: object) -> list[tuple[str, Any]]:
+    """Return a mock's child mocks and the attributes that a test has set, sorted by name."""
+    state = attributes(mock)
+    set_by_test = {name: value for name, value in state.items() if _is_setting(name, value)}
+    child_mocks = state["_mock_children"]
+    return sorted((child_mocks | set_by_test).items())
 
 
 def _is_setting(name: str, value: object) -> bool:
@@ -221,16 +232,25 @@ def _find_instances(module: str, class_name: str) -> list[Any]:
     if cls is None:
         return []
 
-    # Searching all objects is slow, so reuse the last result if no instance has come or gone. A new
-    # instance would raise the class's reference count, and a deleted one leaves a dead weakref.
     reference_count = sys.getrefcount(cls)
-    last_search = _last_searches.get(qualified_name)
-    if last_search is not None and last_search.reference_count == reference_count:
-        instances = [reference() for reference in last_search.instances]
-        if None not in instances:
-            return instances
+    known_instances = _reuse_last_search(qualified_name, reference_count)
+    if known_instances is not None:
+        return known_instances
 
     instances = [referrer for referrer in gc.get_referrers(cls) if type(referrer) is cls]
     references = [ref(instance) for instance in instances]
     _last_searches[qualified_name] = _SearchResult(reference_count, references)
     return instances
+
+
+def _reuse_last_search(qualified_name: str, reference_count: int) -> list[Any] | None:
+    """Return the instances that were last found for a class, or None if any has come or gone.
+
+    This saves a slow search of all objects. A new instance raises the class's reference count, and
+    a deleted one leaves a dead weak reference.
+    """
+    last_search = _last_searches.get(qualified_name)
+    if last_search is None or last_search.reference_count != reference_count:
+        return None
+    instances = [reference() for reference in last_search.instances]
+    return None if None in instances else instances

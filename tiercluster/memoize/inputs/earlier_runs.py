@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterable
 from itertools import islice
 from types import CodeType, FrameType, FunctionType, ModuleType
-from typing import Final
+from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from tiercluster.common.recent import Recent
@@ -19,6 +19,24 @@ from tiercluster.memoize.code.origins import MAX_MODULES, is_user_frame
 
 from .callers import CodeRole, role_of
 from .watching import MAX_WATCHED
+
+
+class _UserCall(NamedTuple):
+    """A running function of the user's, and the library that it is calling, if any."""
+
+    user_code: CodeType
+    library: str | None
+
+
+def _find_user_call(frame: FrameType | None) -> _UserCall | None:
+    """Walk up the stack to the user's code. The last library on the way is the one it called."""
+    library = None
+    while frame is not None and not is_user_frame(frame):
+        if role_of(frame.f_code.co_filename) is CodeRole.USER_OR_LIBRARY:
+            module = str(frame.f_globals.get("__name__"))
+            library = module.partition(".")[0]
+        frame = frame.f_back
+    return None if frame is None else _UserCall(frame.f_code, library)
 
 
 class InputsByCaller[T]:
@@ -44,19 +62,13 @@ class InputsByCaller[T]:
             for_library: Also record the library that this function is calling. The input then
                 applies to every function that uses the library.
         """
-        # Walk up to the user's code. The last library on the way is the one that it has called.
-        library = None
-        while frame is not None and not is_user_frame(frame):
-            if role_of(frame.f_code.co_filename) is CodeRole.USER_OR_LIBRARY:
-                module = str(frame.f_globals.get("__name__"))
-                library = module.partition(".")[0]
-            frame = frame.f_back
-        if frame is None:
+        call = _find_user_call(frame)
+        if call is None:
             return
 
-        self._add(frame.f_code, used)
-        if library and for_library:
-            self._add(library, used)
+        self._add(call.user_code, used)
+        if call.library and for_library:
+            self._add(call.library, used)
 
     def recall(self, functions: Iterable[FunctionType], libraries: Iterable[str]) -> set[T]:
         """Return the inputs that were remembered for any of these functions or library names."""

@@ -121,24 +121,33 @@ def _defer_bug(error: Exception) -> None:
 def _on_open(frame: FrameType, path: Any, mode: object, flags: int) -> None:
     """Record an opened file as read, written or both, depending on the flags of `os.open`."""
     name = os.fsdecode(path)
-
-    # Files that the import system opens are ignored. But `pkgutil.get_data` borrows its loader to
-    # read real data files, so in that case start the search for the caller one frame further up.
-    is_in_loader = frame.f_code.co_qualname == "FileLoader.get_data"
-    calling_frame = frame.f_back if is_in_loader else frame
-    caller = find_caller_for_file(name, calling_frame)
+    caller = find_caller_for_file(name, _skip_data_loader(frame))
     if caller is None:
         return
 
+    discards_contents = flags & (os.O_TRUNC | os.O_EXCL)  # mode "w" or "x"
+    is_write_only = flags & os.O_WRONLY  # mode "a", unless it discards the contents
+    is_read_write = flags & os.O_RDWR  # mode "r+" or "a+"
+
     for watch in watches_of_file(name):  # one for each cached function that is running
-        if flags & (os.O_TRUNC | os.O_EXCL):  # mode "w" or "x": no old contents remain
+        if discards_contents:
             watch.record_write(name, caller)
-        elif flags & os.O_WRONLY:  # mode "a"
+        elif is_write_only:
             watch.record_write(name, caller, is_append=True)
-        else:  # mode "r", "r+" or "a+"
+        else:
             _record_file_read(watch, frame, name, caller)
-            if flags & os.O_RDWR:
+            if is_read_write:
                 watch.record_write(name, caller, is_append=bool(flags & os.O_APPEND))
+
+
+def _skip_data_loader(frame: FrameType) -> FrameType | None:
+    """Return the frame above the import system's file loader, or any other frame unchanged.
+
+    Files that the import system opens are ignored. But `pkgutil.get_data` borrows its loader to
+    read real data files, so the loader must not count as the import system.
+    """
+    is_in_loader = frame.f_code.co_qualname == "FileLoader.get_data"
+    return frame.f_back if is_in_loader else frame
 
 
 def _record_file_read(watch: Watch, frame: FrameType, name: str, caller: Caller) -> None:
@@ -161,18 +170,25 @@ def _remember_if_settings(frame: FrameType, name: str, caller: Caller) -> None:
 
 @handles("sqlite3.connect")
 def _on_sqlite_connect(frame: FrameType, database: Any) -> None:
-    """Record the file of an SQLite database, which may be given as a path or a ``file:`` URI."""
+    """Record the file of an SQLite database as read."""
+    name = _sqlite_file_name(database)
+    if name is None:
+        return
+    caller = find_caller(frame)
+    if caller is None:
+        return
+
+    for watch in watches_of_file(name):  # one for each cached function that is running
+        watch.record_read(name, caller, is_database=True)
+        watch.record_readers(name, caller, _user_code_on_stack(frame))
+
+
+def _sqlite_file_name(database: Any) -> str | None:
+    """Return the file that a path or a ``file:`` URI names, or None for a temporary database."""
     name = os.fsdecode(database)
     if name.startswith("file:"):
         name = slashed(unquote(urlsplit(name).path))
-    if name in ("", ":memory:"):
-        return
-
-    caller = find_caller(frame)
-    if caller is not None:
-        for watch in watches_of_file(name):  # one for each cached function that is running
-            watch.record_read(name, caller, is_database=True)
-            watch.record_readers(name, caller, _user_code_on_stack(frame))
+    return None if name in ("", ":memory:") else name
 
 
 def _user_code_on_stack(frame: FrameType) -> list[CodeType]:
@@ -267,31 +283,31 @@ def on_stat(path: Any, dir_fd: int | None, result: object) -> None:
 
 
 def _record_existing_path(frame: FrameType, path: Any, dir_fd: int | None, mode: int) -> None:
-    """Record a successful `os.stat` as an input, according to why the function has called it.
-
-    Each of the running cached functions has a ``watch`` that collects its inputs.
-    """
+    """Record a successful `os.stat` as an input, according to why the function has called it."""
     if stat.S_ISLNK(mode):
-        # As in ``Path("latest").resolve()``: the result depends on where the link points.
         if has_user_called(frame, _RESOLVE_FUNCTIONS):
-            name = os.fsdecode(path)
-            for watch in watches_of_file(name):
-                watch.record_resolved_link(name)
-
+            _record_resolved_link(os.fsdecode(path))
     elif has_user_called(frame, files.EXISTENCE_TESTS):
-        # As in ``os.path.exists(name)``: the result depends only on the path's existence.
-        name = os.fsdecode(path)
-        for watch in watches_of_file(name):
-            watch.record_existence_test(name)
-
+        _record_existence_test(os.fsdecode(path))
     elif stat.S_ISREG(mode) and dir_fd is None:
-        # For any other purpose, the result may depend on the file's contents.
         _record_examined_file(frame, os.fsdecode(path))
+
+
+def _record_resolved_link(name: str) -> None:
+    """Record that the result depends on where a link points, as in ``Path("latest").resolve()``."""
+    for watch in watches_of_file(name):
+        watch.record_resolved_link(name)
+
+
+def _record_existence_test(name: str) -> None:
+    """Record that the result depends only on a path's existence, as in ``os.path.exists(name)``."""
+    for watch in watches_of_file(name):
+        watch.record_existence_test(name)
 
 
 def _record_examined_file(frame: FrameType, name: str) -> None:
     """Record a file whose status was requested, as libraries do before reading it natively."""
-    if is_in_library(name) or is_inside_standard_function(frame, _PROBING_FUNCTIONS):
+    if _is_irrelevant_lookup(frame, name):
         return
     if find_caller(frame) is not None:
         for watch in watches_of_file(name):
@@ -300,22 +316,31 @@ def _record_examined_file(frame: FrameType, name: str) -> None:
 
 def _record_missing_path(frame: FrameType, name: str, dir_fd: int | None) -> None:
     """Record a path that was not found, since the result may change once it exists."""
-    # Ignore the files of installed packages, and the paths that `glob` or `resolve` merely tries.
-    if is_in_library(name) or is_inside_standard_function(frame, _PROBING_FUNCTIONS):
+    if _is_irrelevant_lookup(frame, name):
+        return
+    path = _join_to_open_directory(name, dir_fd)
+    if not path:
+        return
+    caller = find_caller(frame)
+    if caller is None:
         return
 
-    # With ``dir_fd``, a relative name starts from that open directory.
-    if dir_fd is not None and not os_path.isabs(name):
-        directory = _path_of_descriptor(dir_fd)
-        if directory is None:
-            return
-        name = os_path.join(directory, name)
+    for watch in watches_of_file(path):
+        watch.record_missing(path, caller)
+        _remember_if_settings(frame, path, caller)
 
-    caller = find_caller(frame)
-    if name and caller is not None:
-        for watch in watches_of_file(name):
-            watch.record_missing(name, caller)
-            _remember_if_settings(frame, name, caller)
+
+def _is_irrelevant_lookup(frame: FrameType, name: str) -> bool:
+    """Return whether a path is in an installed package, or `glob` or `resolve` merely tries it."""
+    return is_in_library(name) or is_inside_standard_function(frame, _PROBING_FUNCTIONS)
+
+
+def _join_to_open_directory(name: str, dir_fd: int | None) -> str | None:
+    """Make a relative name start from the directory ``dir_fd``. Return None if that is unknown."""
+    if dir_fd is None or os_path.isabs(name):
+        return name
+    directory = _path_of_descriptor(dir_fd)
+    return None if directory is None else os_path.join(directory, name)
 
 
 def _path_of_descriptor(descriptor: int) -> str | None:
@@ -380,17 +405,20 @@ def _record_stringified_path(frame: FrameType | None, text: str) -> None:
         return
 
     # ``os.path.join(DATA, "a.csv")`` converts ``DATA`` on the way. Only its result is recorded.
-    if stdlib_function_name == "join" and caller is Caller.USER:
+    is_argument_of_join = stdlib_function_name == "join" and caller is Caller.USER
+    if is_argument_of_join:
         return
 
     if watches:
         _record_path_for_native_code(watches, frame, text, caller)
-        return
+    else:
+        _record_path_for_other_threads(text)
 
-    # No cached function is running in this thread, but the thread may be a worker for any of those
-    # that are running in other threads.
+
+def _record_path_for_other_threads(path: str) -> None:
+    """Tell the cached functions in other threads about a path, as this thread may work for them."""
     for watch in list(watching.RUNNING):
-        watch.record_stringified_path_of_other_thread(text)
+        watch.record_stringified_path_of_other_thread(path)
 
 
 def _record_path_for_native_code(
@@ -436,22 +464,35 @@ def _record_command(frame: FrameType, command: Any) -> None:
     if caller is None:
         return
 
-    raw_arguments = command if isinstance(command, list | tuple) else [command]
-    arguments = [slashed(os.fsdecode(argument)) for argument in raw_arguments]
+    arguments = _decode_arguments(command)
     words = _split_into_words(arguments)
+    _record_command_words(arguments, words)
+    if words:
+        started_by = _who_chose_program(frame, caller)
+        watching.record_program(_program_name(words), started_by)
 
+
+def _decode_arguments(command: Any) -> list[str]:
+    """Convert a command, which may be one string or a list of arguments, to a list of strings."""
+    raw_arguments = command if isinstance(command, list | tuple) else [command]
+    return [slashed(os.fsdecode(argument)) for argument in raw_arguments]
+
+
+def _record_command_words(arguments: list[str], words: list[str]) -> None:
+    """Tell the running cached functions about the parts of a command, up to a limit."""
     for watch in active_watches():
         if len(watch.command_words) < watching.MAX_WATCHED:
             watch.command_words.update(arguments, words)
 
-    if not words:
-        return
 
-    # With ``subprocess.run(["sort"])``, the caller has chosen the program. But if the caller uses
-    # `platform`, and that starts ``uname``, the program counts as a library's.
+def _who_chose_program(frame: FrameType, caller: Caller) -> Caller:
+    """Return whether the program that is being started is the user's choice or a library's.
+
+    With ``subprocess.run(["sort"])``, the caller has chosen the program. But if the caller uses
+    `platform`, and that starts ``uname``, the program counts as a library's.
+    """
     is_chosen_by_caller = outermost_standard_package(frame) in _PROGRAM_STARTERS
-    started_by = caller if is_chosen_by_caller else Caller.LIBRARY
-    watching.record_program(_program_name(words), started_by)
+    return caller if is_chosen_by_caller else Caller.LIBRARY
 
 
 def _split_into_words(arguments: list[str]) -> list[str]:
@@ -530,10 +571,12 @@ def on_environment_iteration(names: Iterable[str]) -> None:
     with _deferring_bugs():
         calling_frame = sys._getframe(1).f_back  # Frame 1 is our wrapper of ``__iter__``.
         caller = find_caller(calling_frame)
-        if caller is not None:
-            names = list(names)
-            for watch in watches:
-                watch.record_environment_iteration(names, caller)
+        if caller is None:
+            return
+
+        names = list(names)
+        for watch in watches:
+            watch.record_environment_iteration(names, caller)
 
 
 def on_variable_read(get_item: Callable[[Any, str], str], environ: Any, name: str) -> None:
@@ -559,9 +602,7 @@ def on_variable_read(get_item: Callable[[Any, str], str], environ: Any, name: st
         if caller is None:
             return
 
-        value = None
-        with suppress(KeyError):
-            value = get_item(environ, name)
+        value = _value_if_set(get_item, environ, name)
         skippable_caller = _record_variable(calling_frame, name, value, caller)
         watch.skippable_callers[name] = skippable_caller  # for the next read of this variable
     except Exception as error:
@@ -570,39 +611,52 @@ def on_variable_read(get_item: Callable[[Any, str], str], environ: Any, name: st
         _defer_bug(error)
 
 
+def _value_if_set(get_item: Callable[[Any, str], str], environ: Any, name: str) -> str | None:
+    try:
+        return get_item(environ, name)
+    except KeyError:
+        return None
+
+
 def _record_variable(
     frame: FrameType, name: str, value: str | None, caller: Caller
 ) -> Caller | None:
-    """Record a read of an environment variable for all the cached functions that are running.
+    """Record a read of an environment variable. Return whose further reads can be skipped."""
+    recorded_reads = _report_variable_to_watches(frame, name, value, caller)
+    if any(read is None for read in recorded_reads):
+        return None  # Some cached function has not recorded it, and may need the next read.
 
-    Returns:
-        Whose further reads of this variable would add nothing, and can be skipped:
+    if caller is Caller.LIBRARY:
+        _remember_if_library_keeps(frame, name, value)
 
-        - `Caller.USER` if every running function has recorded a read by the user's code.
-        - `Caller.LIBRARY` if every one has recorded a read, but some only a library's.
-        - None if some function has not recorded the variable, so that no read can be skipped.
-    """
-    # ``os.environ.get(name)`` asks for one variable. But ``os.environ[name]`` may be a step of
-    # ``dict(os.environ)``, and copying the environment does not make each variable an input.
-    may_be_copying = frame.f_code.co_name not in _SINGLE_VARIABLE_METHODS
+    # Where only a library's read is on record, a later read by the user's code still matters.
+    has_library_read = any(read and read.caller is Caller.LIBRARY for read in recorded_reads)
+    return Caller.LIBRARY if has_library_read else Caller.USER
 
-    read_of_each_watch = []
-    for watch in watches_of_variable(name):  # one for each cached function that is running
-        if may_be_copying:
+
+def _report_variable_to_watches(
+    frame: FrameType, name: str, value: str | None, caller: Caller
+) -> list[VariableRead | None]:
+    """Tell each running cached function about a read, and return what each now has on record."""
+    recorded_reads = []
+    for watch in watches_of_variable(name):
+        if _may_be_copying_environment(frame):
             watch.record_environment_item(name, value, caller)  # ignores the steps of a copy
         else:
             watch.record_variable(name, value, caller)
-        read_of_each_watch.append(watch.variables.get(name))
+        recorded_reads.append(watch.variables.get(name))
 
         if caller is Caller.USER and watch.read_listener is not None:
             watch.read_listener.on_variable_read(frame, name)
+    return recorded_reads
 
-    skippable_caller = _caller_recorded_by_all(read_of_each_watch)
-    is_recorded_everywhere = skippable_caller is not None
-    if is_recorded_everywhere and caller is Caller.LIBRARY:
-        # The library may keep the value, and use it in later calls without reading it again.
-        _remember_if_library_keeps(frame, name, value)
-    return skippable_caller
+
+def _may_be_copying_environment(frame: FrameType) -> bool:
+    """Return whether a read may be a step of ``dict(os.environ)``, which makes nothing an input.
+
+    That is possible for ``os.environ[name]``, but not for ``os.environ.get(name)``.
+    """
+    return frame.f_code.co_name not in _SINGLE_VARIABLE_METHODS
 
 
 def _remember_if_library_keeps(frame: FrameType, name: str, value: str | None) -> None:
@@ -613,14 +667,3 @@ def _remember_if_library_keeps(frame: FrameType, name: str, value: str | None) -
     is_client_setting = environment.selects_service(name) or is_secret(name, value)
     if is_client_setting or may_affect_result(name):
         LIBRARY_VARIABLES.remember(frame, name, for_library=True)
-
-
-def _caller_recorded_by_all(reads: Iterable[VariableRead | None]) -> Caller | None:
-    """Return None if a read is missing, `Caller.USER` if all are the user's, and else `LIBRARY`."""
-    common_caller = Caller.USER
-    for read in reads:
-        if read is None:
-            return None
-        if read.caller is Caller.LIBRARY:
-            common_caller = Caller.LIBRARY
-    return common_caller

@@ -5,6 +5,7 @@ Python reports only its own writes. For native code and other processes, this ha
 
 from __future__ import annotations
 
+import os
 import stat
 from functools import cached_property
 from typing import Final
@@ -32,6 +33,19 @@ _NATIVE_WRITER = lazy_pattern(
 _TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl")
 
 
+def _statuses_differ(before: os.stat_result | None, now: os.stat_result | None) -> bool:
+    """Return whether a file's inode, size or times have changed. None means that it is missing."""
+    stamp_before = stamp_of(before) if before else None
+    stamp_now = stamp_of(now) if now else None
+    return stamp_before != stamp_now
+
+
+def _sql_command_of(text: str) -> str:
+    """Return the first letters of a possible query, such as "COPY" for "copy sales to 'a.csv'"."""
+    prefix_length = len("COPY ")
+    return text.lstrip()[:prefix_length].upper().strip()
+
+
 class FileChanges:
     """The files that one finished run has read and written.
 
@@ -57,23 +71,22 @@ class FileChanges:
         """Return whether a file has changed while the cached function was running."""
         status = files.status_of(path)
 
-        # If Python opened the file, compare its size and times with those at that moment.
         opened_file = self.read.get(path)
         if opened_file is not None:
-            stamp_before = stamp_of(opened_file.status) if opened_file.status else None
-            stamp_now = stamp_of(status) if status else None
-            return stamp_before != stamp_now
+            return _statuses_differ(opened_file.status, status)
 
-        if path in self.added_or_removed:  # according to a listing of its folder before the run
-            return True
-        if self._has_changed_since_native_read(path):  # such as by Polars' `read_csv`
-            return True
+        return (
+            path in self.added_or_removed
+            or self._has_changed_since_native_read(path)
+            or self._has_timestamp_within_run(path, status)
+        )
 
+    def _has_timestamp_within_run(self, path: str, status: os.stat_result | None) -> bool:
+        """Return whether a file's time of last change lies between the run's start and now."""
         # Ignore empty files, since merely reading a database can create an empty log beside it.
         if status is None or status.st_size == 0:
             return False
 
-        # Finally, see whether the file's time of last change lies within the run.
         earliest_ns, latest_ns = self._clock_range()
         return earliest_ns < files.changed_at_ns(path, status) <= latest_ns
 
@@ -122,23 +135,28 @@ class FileChanges:
         if path in self.written or self.is_in_new_directory(path):
             return True
 
-        # Native code may have written the file if the code calls something like ``write_parquet``,
-        # or if a library was seen to write another file in the same directory.
-        directory = os_path.dirname(path)
-        may_have_written = self.may_write_natively or directory in self._library_output_directories
-        if not may_have_written:
+        if not self._native_code_may_write(path):
             return False
-
         if path in self.read:
             return False  # Python has opened it for reading.
-        if not self.has_changed(path):
-            return False
+        return self.has_changed(path) and not self._is_input_of_native_reader(path)
 
-        # The file has changed during the run. But if the function passes it to a reader such as
-        # `read_csv`, it is an input that somebody else has edited.
+    def _native_code_may_write(self, path: str) -> bool:
+        """Return whether anything suggests that native code has written a file.
+
+        That is so if the code calls something like ``write_parquet``, or if a library was seen to
+        write another file in the same directory.
+        """
+        directory = os_path.dirname(path)
+        return self.may_write_natively or directory in self._library_output_directories
+
+    def _is_input_of_native_reader(self, path: str) -> bool:
+        """Return whether a changed file is passed to a reader such as `read_csv`.
+
+        The file is then an input that somebody else has edited.
+        """
         was_read_before_change = self._has_changed_since_native_read(path)
-        is_input = was_read_before_change or self._strings.is_only_given_to_readers(path)
-        return not is_input
+        return was_read_before_change or self._strings.is_only_given_to_readers(path)
 
     def _has_changed_since_native_read(self, path: str) -> bool:
         """Return whether a file went to a function such as `read_csv`, and changed afterwards."""
@@ -155,18 +173,15 @@ class FileChanges:
         The operating system does not tell who changed a file. If nothing suggests that the run did,
         somebody else must have edited an input, and the result is not stored.
         """
-        code_strings = self._strings.code_strings
-        has_write_mode = "w" in code_strings  # as in ``h5py.File(path, "w")``
+        has_write_mode = "w" in self._strings.code_strings  # as in ``h5py.File(path, "w")``
         has_started_program = bool(self._watch.command_words)
-        if has_started_program or has_write_mode:
-            return True
+        return has_started_program or has_write_mode or self._mentions_native_writer()
 
-        # Look for a function such as ``to_parquet`` or ``imwrite``, and for SQL that writes a file.
-        # For the query "copy sales to 'out.csv'", the beginning that is tested is "COPY".
-        prefix_length = len("COPY ")
-        beginnings = [text.lstrip()[:prefix_length].upper().strip() for text in code_strings]
+    def _mentions_native_writer(self) -> bool:
+        """Return whether the code has a name such as ``to_parquet``, or SQL that writes a file."""
+        sql_commands = [_sql_command_of(text) for text in self._strings.code_strings]
         writer_pattern = _NATIVE_WRITER()
-        words = [*self._strings.identifiers, *beginnings]
+        words = [*self._strings.identifiers, *sql_commands]
         return any(writer_pattern.fullmatch(word) for word in words)
 
     @cached_property
@@ -196,7 +211,9 @@ class FileChanges:
         # A CSV file or the like is data, even if the program is still adding rows to it.
         if path.endswith(_TABLE_SUFFIXES):
             return False
+        return self._is_open_for_writing(path)
 
+    def _is_open_for_writing(self, path: str) -> bool:
         status = files.status_of(path)
         if status is None:
             return False

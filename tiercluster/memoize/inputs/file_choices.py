@@ -31,6 +31,12 @@ def _has_more_matches_than(limit: int, listing: Listing) -> bool:
     return any(matches_beyond_limit)
 
 
+def _lists_whole_project(listing: Listing) -> bool:
+    """Return whether a listing takes files of any type from a general folder, as ``./*`` does."""
+    lists_any_suffix = listing.pattern.endswith("*")
+    return lists_any_suffix and not is_specific_path(listing.directory)
+
+
 class FileChoices:
     """The files that one finished run chose from folders, listings and the matches of f-strings.
 
@@ -110,11 +116,7 @@ class FileChoices:
         """
         opened = self._opened_among(names)
         droppable_types = self._types_read_selectively(opened)  # such as {"*.jpg"}
-
-        # Listing the whole project does not make its source files inputs, unless they are opened.
-        lists_any_suffix = listing.pattern.endswith("*")
-        lists_whole_project = lists_any_suffix and not is_specific_path(listing.directory)
-        if lists_whole_project:
+        if _lists_whole_project(listing):  # which does not make its source files inputs
             droppable_types |= SOURCE_TYPES
 
         def is_passed_over(name: str) -> bool:
@@ -242,16 +244,20 @@ class FileChoices:
 
         previewed = set[str]()
         for listing, result in self._listings.items():
-            names = listing.paths_of(result.names)
-            has_opened_only_first = names and self._opened_among(names) == {names[0]}
-            if not has_opened_only_first:
-                continue
-
-            # With the argument "amsterdam", ``amsterdam.csv`` was asked for, and is not a sample.
-            first_file = self._watch.absolute(names[0])
-            if not self._strings.is_named_after_argument(first_file):
-                previewed.add(first_file)
+            sample = self._sample_among(listing.paths_of(result.names))
+            if sample is not None:
+                previewed.add(sample)
         return previewed
+
+    def _sample_among(self, names: Sequence[str]) -> str | None:
+        """Return the first file of a listing, if the function opened only that, as a sample."""
+        has_opened_only_first = names and self._opened_among(names) == {names[0]}
+        if not has_opened_only_first:
+            return None
+
+        # With the argument "amsterdam", ``amsterdam.csv`` was asked for, and is not a sample.
+        first_file = self._watch.absolute(names[0])
+        return None if self._strings.is_named_after_argument(first_file) else first_file
 
     def _opened_among(self, names: Iterable[str]) -> set[str]:
         return {name for name in names if self.is_opened(name)}
