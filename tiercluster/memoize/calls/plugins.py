@@ -28,7 +28,7 @@ from copy import copy
 from itertools import islice
 from traceback import walk_stack
 from types import CodeType, FrameType, FunctionType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeGuard
 from weakref import WeakKeyDictionary
 
 from tiercluster.common.clock import IMPORTED_AT_NS
@@ -163,12 +163,13 @@ def _on_import(frame: FrameType, module_name: str, *details: object) -> None:
         return
 
     # In ``gym.make("envs:Grid")``, the library imports ``envs`` and then takes ``Grid`` from it.
-    # Find such strings in its local variables, so that the class is recorded, too.
-    definitions = _definitions_named_by(_strings_held_by_loader(frame), module_name)
+    loader_strings = _strings_held_by_loader(frame)
+    wanted_definitions = _definitions_named_by(loader_strings, module_name)
+
     path = file_of(namespace)
     if path:
         _record_plugin(frame, ModuleFile(path))
-    for definition in definitions:
+    for definition in wanted_definitions:
         _record_plugin(frame, definition)
 
 
@@ -199,26 +200,39 @@ def _definitions_named_by(texts: Iterable[str], module_name: str) -> set[Definit
 def _record_plugin(frame: FrameType, plugin: Plugin) -> None:
     """Add a plugin that is being loaded to the inputs of each cached function that is running."""
     requester = _find_requesting_frame(frame)
-
-    current_opcode = requester.f_code.co_code[requester.f_lasti]
-    if current_opcode == _IMPORT_STATEMENT_OPCODE:
+    if _is_at_import_statement(requester):
         return  # The key already covers the modules in ordinary ``import`` statements.
-
-    is_requested_by_tiercluster = find_caller(requester) is None
-    if is_requested_by_tiercluster:
+    if _is_request_by_tiercluster(requester):
         return
 
-    # A library such as gym may keep a plugin that it has loaded, and never import it again. So all
-    # later runs that use the library depend on the plugin. We assume that only if a run has loaded
-    # the module, and not if the program had imported it before.
-    library_may_keep_it = _was_loaded_by_run(plugin)
-
-    # Each cached function that is running has a watch, which collects its inputs.
-    for watch in watches_of_file(str(plugin)):
-        plugins_of_run = _plugins_by_watch.setdefault(watch, set())
-        plugins_of_run.add(plugin)
-        watch.read_listener = _import_time_reads  # to see what the plugin reads as it loads
+    library_may_keep_it = _may_library_keep(plugin)
+    for watch in watches_of_file(str(plugin)):  # one for each running function
+        _add_plugin_to_run(watch, plugin)
         _plugins_of_earlier_runs.remember(requester, plugin, for_library=library_may_keep_it)
+
+
+def _is_at_import_statement(frame: FrameType) -> bool:
+    current_opcode = frame.f_code.co_code[frame.f_lasti]
+    return current_opcode == _IMPORT_STATEMENT_OPCODE
+
+
+def _is_request_by_tiercluster(requester: FrameType) -> bool:
+    return find_caller(requester) is None
+
+
+def _may_library_keep(plugin: Plugin) -> bool:
+    """Return whether a library such as gym may keep this plugin, and never import it again.
+
+    All later runs that use the library then depend on the plugin. We assume that only if a run has
+    loaded the module, and not if the program had imported it before.
+    """
+    return _was_loaded_by_run(plugin)
+
+
+def _add_plugin_to_run(watch: Watch, plugin: Plugin) -> None:
+    """Note that a run uses a plugin, and start recording what the plugin reads as it loads."""
+    _plugins_by_watch.setdefault(watch, set()).add(plugin)
+    watch.read_listener = _import_time_reads
 
 
 def _find_requesting_frame(frame: FrameType) -> FrameType:
@@ -265,15 +279,26 @@ class PluginInputs:
         strings = collect_call_strings(self._keys.settings.function, call, items)
 
         # Any module may be loaded if the user's own code has a line like ``import_module(name)``.
-        may_run_code_outside_key = call.computed_imports or _may_bring_new_code(plugins, strings)
-        if not may_run_code_outside_key:
-            # The simple case: the plugins lead to no further code, so check only their own files.
-            # Leave out the main script, or any edit of the program would cause a miss.
-            source_files = _paths_of(plugins) - _script_files()
-            self._record_source_files(source_files)
-            return call
+        if call.computed_imports or _may_bring_new_code(plugins, strings):
+            return self._record_all_loaded_modules(call, plugins, strings)
 
-        # We cannot tell which modules a plugin will use, so the result depends on all loaded ones.
+        self._record_only_own_files(plugins)
+        return call
+
+    def _record_only_own_files(self, plugins: set[Plugin]) -> None:
+        """Record the source files of plugins that lead to no further code.
+
+        The main script is left out, or any edit of the program would cause a miss.
+        """
+        self._record_source_files(_paths_of(plugins) - _script_files())
+
+    def _record_all_loaded_modules(
+        self, call: Call, plugins: set[Plugin], strings: CallStrings
+    ) -> Call:
+        """Record all loaded modules of the user's, since we cannot tell which ones a plugin uses.
+
+        Return the call, extended by the code of its plugins.
+        """
         plugins |= self._find_plugins_in_script(strings)
         globals_by_module = _find_loaded_code(plugins, call)
         self._record_loaded_code(call, plugins, globals_by_module)
@@ -303,7 +328,7 @@ class PluginInputs:
     def _record_loaded_code(
         self, call: Call, plugins: set[Plugin], loaded_code: Collection[Plugin]
     ) -> None:
-        """Make the result depend on all loaded modules of the user's, since a plugin may use any.
+        """Make the result depend on the files of loaded modules, and on what their imports read.
 
         Args:
             call: The call, after its run.
@@ -315,17 +340,17 @@ class PluginInputs:
         requested_script_files = _paths_of(plugins) & script_files
         self._record_source_files(_paths_of(loaded_code) | requested_script_files)
 
-        # A module is imported only once, but the files that it read then affect every run.
         self._record_import_time_reads()
+        self._record_missing_modules()
 
-        # If an import has failed, the result is outdated as soon as the user adds that module.
-        for path in _paths_for_missing_modules(self._watch.imports):
-            self._watch.record_missing(path, Caller.USER)
-
-        # A plugin that a notebook defines has no source file to check.
         is_notebook = not script_files
         if is_notebook:
             self._record_plugins_in_notebook(call, plugins)
+
+    def _record_missing_modules(self) -> None:
+        """Make the result outdated as soon as the user adds a module that the run did not find."""
+        for path in _paths_for_missing_modules(self._watch.imports):
+            self._watch.record_missing(path, Caller.USER)
 
     def _record_import_time_reads(self) -> None:
         """Record what plugins read when they were first imported, which affects later runs too."""
@@ -442,16 +467,10 @@ class PluginInputs:
             whole_files: Whether to search all code in each module. Otherwise, only its functions
                 and classes in ``mentioned_names`` are searched.
         """
-        parts_to_search = []
-        for plugin in sorted(plugins, key=str):
-            if isinstance(plugin, Definition):
-                parts_to_search.append(_PluginParts(plugin))
-                continue
-
-            module_globals = namespaces[plugin]
-            names = sorted(name for name in mentioned_names if callable(module_globals.get(name)))
-            source = read_or_empty(plugin.path) if whole_files else b""
-            parts_to_search.append(_PluginParts(plugin, tuple(names), source))
+        parts_to_search = [
+            _select_parts(plugin, namespaces, mentioned_names, whole_file=whole_files)
+            for plugin in sorted(plugins, key=str)
+        ]
 
         # The search can only start from functions, so wrap each plugin in a made-up function.
         # Searches are cached by ``parts_to_search``, so the functions are built only on demand.
@@ -469,18 +488,10 @@ class PluginInputs:
         all_code = [*call.reachable_code, plugin_code]
         for variable in _globals_read_by(plugin_code):
             module, _ = split_at_loaded_module(variable.qualified_name)
-            may_have_changed = any(
-                variable.name in code.writes.altered_globals for code in all_code
-            )
-
-            if not may_have_changed:  # So its present value is also the one that the run has read.
+            if not _may_be_changed_by(all_code, variable):
                 self._record_global(module, variable.qualified_name)
             elif not _is_change_harmless(variable, module, call):
-                yield HiddenInput(
-                    f"it loads code that reads the {variable.symbol}, which it may also change",
-                    "List whatever that variable is computed from in depends_on=",
-                    name=variable.qualified_name,
-                )
+                yield _report_changed_global(variable)
 
     def _record_global(self, module: Any, name: str) -> None:
         """Record the hash that a global of this module must have for a hit.
@@ -497,6 +508,18 @@ class PluginInputs:
         FIRST_VALUES.remember(module, name, digest)
         has_first_value = FIRST_VALUES.includes(name, digest)
         self._watch.globals[name] = [digest, ABSENT] if has_first_value else [digest]
+
+
+def _may_be_changed_by(all_code: Iterable[Reach], variable: _Global) -> bool:
+    return any(variable.name in code.writes.altered_globals for code in all_code)
+
+
+def _report_changed_global(variable: _Global) -> HiddenInput:
+    return HiddenInput(
+        f"it loads code that reads the {variable.symbol}, which it may also change",
+        "List whatever that variable is computed from in depends_on=",
+        name=variable.qualified_name,
+    )
 
 
 def _is_change_harmless(variable: _Global, module: Any, call: Call) -> bool:
@@ -519,26 +542,36 @@ def _classes_named_by_strings(call: Call, items: Sequence[Any]) -> set[Plugin]:
     reveals that, so the key does not cover the class's code. Functions are not matched, because
     their names are too often ordinary words, such as "train".
     """
-    uses_library = any(map(is_library, call.library_packages - {"tiercluster"}))
-    if not uses_library:
+    if not _uses_other_library(call):
         return set()
 
-    # Collect the strings in the arguments and in the code.
-    values = (*items, *(argument.value for argument in call.arguments))
-    texts = {value for value in values if type(value) is str}
-    for code in call.reachable_code:
-        texts |= code.files.strings
-
-    # Find those that are the names of classes in the modules of the call's functions.
+    texts = _strings_in_arguments_and_code(call, items)
     classes_in_key = {id(cls) for code in call.reachable_code for cls in code.definitions.classes}
+
     classes: set[Plugin] = set()
     for namespace in _globals_of_functions(call):
         for name in texts & namespace.keys():
             value = namespace[name]
-            is_user_class = issubclass(type(value), type) and is_user_code(value)
-            if is_user_class and id(value) not in classes_in_key:
-                classes.add(Definition(str(namespace.get("__name__")), name))
+            if _is_user_class(value) and id(value) not in classes_in_key:
+                classes.add(Definition(module=str(namespace.get("__name__")), name=name))
     return classes
+
+
+def _uses_other_library(call: Call) -> bool:
+    """Return whether a call uses any library besides tiercluster."""
+    return any(map(is_library, call.library_packages - {"tiercluster"}))
+
+
+def _strings_in_arguments_and_code(call: Call, items: Sequence[Any]) -> set[str]:
+    values = (*items, *(argument.value for argument in call.arguments))
+    texts = {value for value in values if type(value) is str}
+    for code in call.reachable_code:
+        texts |= code.files.strings
+    return texts
+
+
+def _is_user_class(value: Any) -> bool:
+    return issubclass(type(value), type) and is_user_code(value)
 
 
 def _globals_of_functions(call: Call) -> Iterable[Namespace]:
@@ -626,10 +659,8 @@ def _find_loaded_code(plugins: Iterable[Plugin], call: Call) -> dict[Plugin, Nam
     A plugin may use any of those modules. The main script is left out, and so are the packages
     whose source files are all in the call's key already.
     """
-    # A plugin that `runpy` has run is not in `sys.modules`, so make up globals for each plugin.
-    namespaces = {plugin: {"__name__": str(plugin), "__file__": str(plugin)} for plugin in plugins}
+    namespaces = {plugin: _placeholder_globals(plugin) for plugin in plugins}
 
-    # Each loaded module then either gets its real globals, or is dropped even if it is a plugin.
     for module in list(sys.modules.values()):
         path = file_of(globals_in(module))
         if not path:
@@ -638,8 +669,13 @@ def _find_loaded_code(plugins: Iterable[Plugin], call: Call) -> dict[Plugin, Nam
         if _needs_tracking(module, call):
             namespaces[ModuleFile(path)] = globals_in(module)
         else:
-            namespaces.pop(ModuleFile(path), None)
+            namespaces.pop(ModuleFile(path), None)  # even if it is a plugin
     return namespaces
+
+
+def _placeholder_globals(plugin: Plugin) -> Namespace:
+    """Make up globals for a plugin, which is not in `sys.modules` if `runpy` has run it."""
+    return {"__name__": str(plugin), "__file__": str(plugin)}
 
 
 def _needs_tracking(module: Any, call: Call) -> bool:
@@ -693,9 +729,7 @@ def _globals_read_by(plugin_code: Reach) -> Iterator[_Global]:
 
     A later hit looks each one up by its qualified name, and compares its value.
     """
-    class_name_by_id: dict[object, str] = {
-        id(cls): f"{module_of(cls)}.{cls.__qualname__}" for cls in plugin_code.definitions.classes
-    }
+    class_name_by_id = _qualified_class_names_by_id(plugin_code)
 
     for symbol, variable in plugin_code.variables.items():
         owner_id, name = variable.id  # For a class attribute, ``owner_id`` is ``id(cls)``.
@@ -708,6 +742,10 @@ def _globals_read_by(plugin_code: Reach) -> Iterator[_Global]:
         qualified_name = f"{class_name_by_id[owner_id]}.{name}" if is_in_class else symbol.name
         if _should_hit_check(qualified_name, is_in_class=is_in_class):
             yield _Global(symbol, qualified_name, name)
+
+
+def _qualified_class_names_by_id(code: Reach) -> dict[object, str]:
+    return {id(cls): f"{module_of(cls)}.{cls.__qualname__}" for cls in code.definitions.classes}
 
 
 def _should_hit_check(qualified_name: str, *, is_in_class: bool) -> bool:
@@ -746,18 +784,35 @@ class _PluginParts(NamedTuple):
         """
         file_name = str(self.plugin)
         try:
-            if isinstance(self.plugin, Definition):
-                # The body is ``from module import name``.
-                statements = [_import_statement_for(self.plugin)]
-            else:
-                # The body is the module's source, if given, and then a bare ``name`` for each name.
-                statements = _statements_run_on_import(ast.parse(self.source, file_name))
-                statements += [_statement_reading(name) for name in self.names]
-
-            module = ast.Module(statements, type_ignores=[])
+            module = ast.Module(self._build_statements(file_name), type_ignores=[])
             return FunctionType(_compile_without_star_imports(module, file_name), namespace)
         except SyntaxError, ValueError:
             return None
+
+    def _build_statements(self, file_name: str) -> list[ast.stmt]:
+        """Return statements that refer to these parts, such as ``from envs import Grid``."""
+        if isinstance(self.plugin, Definition):
+            return [_import_statement_for(self.plugin)]
+
+        source_statements = _statements_run_on_import(ast.parse(self.source, file_name))
+        return source_statements + [_statement_reading(name) for name in self.names]
+
+
+def _select_parts(
+    plugin: Plugin,
+    namespaces: Mapping[Plugin, Namespace],
+    mentioned_names: Collection[str],
+    *,
+    whole_file: bool,
+) -> _PluginParts:
+    """Select a plugin's mentioned functions and classes, and with ``whole_file`` its source too."""
+    if isinstance(plugin, Definition):
+        return _PluginParts(plugin)
+
+    module_globals = namespaces[plugin]
+    names = sorted(name for name in mentioned_names if callable(module_globals.get(name)))
+    source = read_or_empty(plugin.path) if whole_file else b""
+    return _PluginParts(plugin, tuple(names), source)
 
 
 def _import_statement_for(definition: Definition) -> ast.stmt:
@@ -797,11 +852,7 @@ def _compile_without_star_imports(module: ast.Module, file_name: str) -> CodeTyp
     that the module reads. Listing too many does no harm, because this code is never run.
     """
     code = compile(module, file_name, "exec")
-    star_imports = [
-        node
-        for node in ast.walk(module)
-        if isinstance(node, ast.ImportFrom) and node.names[0].name == "*"
-    ]
+    star_imports = [node for node in ast.walk(module) if _is_star_import(node)]
     if not star_imports:
         return code
 
@@ -809,6 +860,10 @@ def _compile_without_star_imports(module: ast.Module, file_name: str) -> CodeTyp
     for node in star_imports:
         node.names = [ast.copy_location(ast.alias(name), node) for name in names]
     return compile(module, file_name, "exec")
+
+
+def _is_star_import(node: ast.AST) -> TypeGuard[ast.ImportFrom]:
+    return isinstance(node, ast.ImportFrom) and node.names[0].name == "*"
 
 
 # --- source files that were edited after their import ---------------------------------------------
@@ -840,34 +895,39 @@ def _check_not_edited_since_import(paths: Collection[str]) -> None:
         if path is None or path not in paths:
             continue
 
-        status = status_of(path)
-        if status and status.st_ctime_ns > _load_time_ns(path, namespace):
+        if _was_edited_since_import(path, namespace):
             raise SerializationError(
                 f"{path} was edited after it was imported; reload the module, or restart Python"
             )
 
 
-def _load_time_ns(path: str, namespace: Namespace) -> int:
-    """Estimate when a module was loaded, to tell whether its file has been edited since.
+def _was_edited_since_import(path: str, namespace: Namespace) -> bool:
+    status = status_of(path)
+    return status is not None and status.st_ctime_ns > _load_time_ns(path, namespace)
 
-    Python does not record that time. The first estimate is kept until the module is reloaded.
-    """
+
+def _load_time_ns(path: str, namespace: Namespace) -> int:
+    """Return when a module was loaded. The first estimate is kept until the module is reloaded."""
     identity = _identity_of_load(namespace)  # an object that each reload replaces
     last_estimate = _load_times.get(path)
     if last_estimate is not None and last_estimate.identity is identity:
-        return last_estimate.time_ns  # The module has not been reloaded since.
+        return last_estimate.time_ns
 
+    time_ns = _estimate_load_time_ns(namespace, is_first_estimate=last_estimate is None)
+    _load_times.put(path, _LoadTime(identity, time_ns))
+    return time_ns
+
+
+def _estimate_load_time_ns(namespace: Namespace, *, is_first_estimate: bool) -> int:
+    """Estimate when the module with these globals was loaded, which Python does not record."""
     bytecode_status = status_of(namespace.get("__cached__") or "")
     if bytecode_status:
         # Importing an edited module rewrites its bytecode file, so that file's time tells when.
-        time_ns = max(bytecode_status.st_ctime_ns, _PROCESS_START_NS)
-    elif namespace.get("__name__") == SCRIPT and last_estimate is None:
-        time_ns = _PROCESS_START_NS  # The main script was read when the process began.
-    else:
-        time_ns = time.time_ns()  # There is no evidence, so assume that the code is up to date.
+        return max(bytecode_status.st_ctime_ns, _PROCESS_START_NS)
 
-    _load_times.put(path, _LoadTime(identity, time_ns))
-    return time_ns
+    if namespace.get("__name__") == SCRIPT and is_first_estimate:
+        return _PROCESS_START_NS  # The main script was read when the process began.
+    return time.time_ns()  # There is no evidence, so assume that the code is up to date.
 
 
 def _identity_of_load(namespace: Namespace) -> object:

@@ -29,6 +29,7 @@ MAX_PREVIEW_ITEMS: Final = 4
 MAX_PREVIEW_FIELDS: Final = 12  # of a dict or a dataclass
 
 _REDACTED = "***"
+_COLLECTION_TYPES = (list, tuple, dict, set, frozenset, bytes)
 _RECORD_CLASSES = ("pydantic.main:BaseModel", "argparse:Namespace", "types:SimpleNamespace")
 _FIELD_NAME = lazy_pattern(r"[a-z][a-z_]*\d{0,2}[a-z_]*|[A-Z][A-Z_]*\d{0,2}")
 _SECRET_NAME = lazy_pattern(
@@ -99,10 +100,11 @@ def _format_value(value: Any, hidden_types: tuple[type, ...]) -> str:
         return _truncate(str(value.name), MAX_VALUE_CHARS)
     if issubclass(cls, FunctionType | type):
         return str(value.__name__)
+
     fields = _fields_of(value)
     if fields:
         return _format_fields(cls, fields, hidden_types)
-    if cls in (list, tuple, dict, set, frozenset, bytes):
+    if cls in _COLLECTION_TYPES:
         return _format_collection(value, hidden_types)
     if _is_array_or_table(value):
         return _format_array(value, hidden_types)

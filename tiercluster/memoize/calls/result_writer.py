@@ -81,17 +81,9 @@ class ResultWriter(NamedTuple):
         Each tag has a random token in the cache, and a result is valid only while the tokens of
         its tags are unchanged. So losing a token would invalidate the result.
         """
-        tokens: list[tuple[bytes, bytes]] = []
-        for write in writes:
-            if not write.metadata.tokens:
-                continue
-            is_result_persistent = write.entry.flags & PERSISTENT
-            if is_result_persistent and not write.metadata.has_persistent_tokens:
-                tokens += write.metadata.tokens
+        tokens = _tokens_to_persist(writes)
         if tokens:
-            distinct_tokens = tuple(dict.fromkeys(tokens))
-            metadata = Metadata(distinct_tokens, is_optional=True)
-            yield from self.api.persist_tokens(PERSISTENT, metadata)
+            yield from self.api.persist_tokens(PERSISTENT, Metadata(tokens, is_optional=True))
 
     def record_stored(self, writes: Sequence[EncodedResult]) -> Procedure[None]:
         """Tell the explainer which of these results were stored."""
@@ -113,20 +105,14 @@ class ResultWriter(NamedTuple):
         Returns:
             Whether the result was queued.
         """
-        breaker = self.api.circuit_breaker
-        is_in_outage = breaker.is_open
-        is_persistent = bool(write.entry.flags & PERSISTENT)
-        is_worth_keeping = is_persistent or write.metadata.cost_s >= COSTLY_S
-        if not (is_in_outage and is_worth_keeping and breaker.has_room(write.size_bytes)):
+        if not self._should_defer(write):
             return False
 
-        # The data may share memory with the result, which the user is free to change.
         try:
-            entry_copy = write.entry._replace(data=_copy_data(write.entry.data))
+            write_copy = _copy_write(write)
         except MemoryError:
             return False
 
-        write_copy = write._replace(entry=entry_copy)
         deferred = DeferredResult(
             size_bytes=write.size_bytes,
             cost_s=write.metadata.cost_s,
@@ -134,7 +120,15 @@ class ResultWriter(NamedTuple):
             store=partial(self._store_deferred, write_copy, deferred_at=monotonic()),
             end=on_done,
         )
-        return breaker.defer(deferred)
+        return self.api.circuit_breaker.defer(deferred)
+
+    def _should_defer(self, write: EncodedResult) -> bool:
+        """Return whether there is an outage, and this result is worth keeping until it is over."""
+        breaker = self.api.circuit_breaker
+        is_in_outage = breaker.is_open
+        is_persistent = bool(write.entry.flags & PERSISTENT)
+        is_worth_keeping = is_persistent or write.metadata.cost_s >= COSTLY_S
+        return is_in_outage and is_worth_keeping and breaker.has_room(write.size_bytes)
 
     def _store_deferred(self, write: EncodedResult, deferred_at: float) -> Procedure[bool]:
         """Store a result after an outage for the rest of its TTL, and return whether that worked.
@@ -142,10 +136,7 @@ class ResultWriter(NamedTuple):
         The result is dropped if it has expired, or this client has tried to invalidate it.
         """
         claim = write.entry.claim
-        remaining_ttl_s = None
-        if self.ttl_s is not None:
-            remaining_ttl_s = self.ttl_s - (monotonic() - deferred_at)
-
+        remaining_ttl_s = self._remaining_ttl_s(since=deferred_at)
         has_expired = remaining_ttl_s is not None and remaining_ttl_s <= 0
         if self._has_pending_invalidation(write) or has_expired:
             yield from claims.withdraw([claim])
@@ -156,11 +147,35 @@ class ResultWriter(NamedTuple):
         yield from self.record_stored([write])
         return claim.state is State.STORED
 
+    def _remaining_ttl_s(self, since: float) -> float | None:
+        """Return what is left of a TTL that began at this monotonic time; None without a TTL."""
+        if self.ttl_s is None:
+            return None
+        return self.ttl_s - (monotonic() - since)
+
     def _has_pending_invalidation(self, write: EncodedResult) -> bool:
         """Return whether a delete of the result's key, or of one of its tags, is still queued."""
         tag_keys = self.api.tags.encode_keys(tag for tag, _ in write.metadata.tokens)
         keys = [write.entry.claim.encoded_key, *tag_keys]
         return any(self.api.unconfirmed.hides(key) for key in keys)
+
+
+def _tokens_to_persist(writes: Sequence[EncodedResult]) -> tuple[tuple[bytes, bytes], ...]:
+    """Return the distinct tag tokens that are not persistent yet, although their results are."""
+    tokens: list[tuple[bytes, bytes]] = []
+    for write in writes:
+        if not write.metadata.tokens:
+            continue
+        is_result_persistent = write.entry.flags & PERSISTENT
+        if is_result_persistent and not write.metadata.has_persistent_tokens:
+            tokens += write.metadata.tokens
+    return tuple(dict.fromkeys(tokens))
+
+
+def _copy_write(write: EncodedResult) -> EncodedResult:
+    """Return a copy that stays the same if the user changes the result."""
+    entry_copy = write.entry._replace(data=_copy_data(write.entry.data))
+    return write._replace(entry=entry_copy)
 
 
 def _copy_data(data: bytes | Large) -> bytes | Large:

@@ -40,6 +40,7 @@ from tiercluster.memoize.pickles.result_codec import draft_of
 from tiercluster.operations.steps import Procedure
 from tiercluster.values.encodings import COSTLY_S
 from tiercluster.values.envelopes import Large, Metadata, Tokens
+from tiercluster.values.keys import Key
 from tiercluster.values.result_keys import ResultKey
 
 from . import claims, rows
@@ -105,6 +106,18 @@ class _RowTemplate(NamedTuple):
     header: bytes
     trace: bytes
     flags: int
+
+
+class _MovePlan(NamedTuple):
+    """The results that cannot stay under their normal keys, since another caller uses those.
+
+    Attributes:
+        to_move: The results, by the index of their call.
+        already_cached: The indexes for which the other caller's stored result is valid for us too.
+    """
+
+    to_move: dict[int, Storable]
+    already_cached: set[int]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -208,12 +221,14 @@ class CacheFill:
         ]
         if unstored_indexes:
             yield from claims.withdraw([self._claims[index] for index in unstored_indexes])
+            self._remember_why_not_stored(unstored_indexes, outcomes)
+        return outcomes
 
-        # Keep the reasons, so that `explain` can tell the user why these calls miss again.
-        for index in unstored_indexes:
+    def _remember_why_not_stored(self, indexes: Sequence[int], outcomes: Sequence[Outcome]) -> None:
+        """Keep the reasons, so that `explain` can tell the user why these calls miss again."""
+        for index in indexes:
             reason = outcomes[index].reason or SEE_THE_LOG
             self._context.explainer.remember_not_stored(self._calls[index], reason)
-        return outcomes
 
     def can_prepare(self) -> Procedure[bool]:
         """Return whether the keys can be claimed, and the tags read, now."""
@@ -250,15 +265,8 @@ class CacheFill:
         If ``report()`` calls a cached ``price()``, the report gets the tags of that price, and
         expires no later. So invalidating the price also invalidates the report.
         """
-        scheme = self._context.keys.scheme
-
-        # The user can name a called function in ``untracked=``, to inherit nothing from it.
-        untracked = Exclusions(scheme.input_checker, ignored_paths=())
-        has_default_key = scheme.has_variants  # False with ``key=``, which has no ``untracked=``
-        is_untracked = untracked.excludes_name if has_default_key else None
-
-        # Run the function, and collect the tags and expiry of the cached results that it uses.
-        inheritance = Inheritance(self._context.source, is_untracked=is_untracked)
+        untracked = Exclusions(self._context.keys.scheme.input_checker, ignored_paths=())
+        inheritance = self._begin_inheritance(untracked)
         results = yield from inheritance.run(compute(metadata))
 
         storable = [result for result in results if isinstance(result, Storable)]
@@ -269,18 +277,30 @@ class CacheFill:
         own_tag_count = max([len(result.metadata.tokens) for result in storable])
         inherited_tags = yield from inheritance.finish(own_tag_count)
         failure = yield from self._check_inheritance(inheritance)  # for example, too many tags
-
-        # Our results must not outlive those that they were computed from.
-        self._ttl_s = inheritance.limit_ttl(self._ttl_s)
-
-        # If an entry of ``untracked=`` has applied, then removing that entry must cause a miss.
-        self._extra_inputs += tuple(untracked.used_patterns_as_inputs())
+        self._limit_validity(inheritance, untracked)
 
         if failure is not None:
             return [_mark_as_not_stored(result, failure) for result in results]
         if inherited_tags:
             return [_with_inherited_tags(result, inherited_tags) for result in results]
         return results
+
+    def _begin_inheritance(self, untracked: Exclusions) -> Inheritance:
+        """Prepare to collect the tags and expiry of the cached results that the function uses.
+
+        Nothing is inherited from a called function that the user has named in ``untracked=``.
+        """
+        has_default_key = self._context.keys.scheme.has_variants  # ``key=`` has no ``untracked=``
+        is_untracked = untracked.excludes_name if has_default_key else None
+        return Inheritance(self._context.source, is_untracked=is_untracked)
+
+    def _limit_validity(self, inheritance: Inheritance, untracked: Exclusions) -> None:
+        """Keep our results from outliving the cached results that they were computed from.
+
+        If an entry of ``untracked=`` has applied, then removing that entry also causes a miss.
+        """
+        self._ttl_s = inheritance.limit_ttl(self._ttl_s)
+        self._extra_inputs += tuple(untracked.used_patterns_as_inputs())
 
     def _check_inheritance(self, inheritance: Inheritance) -> Procedure[Outcome | None]:
         """Return the outcome for all results of a run if they cannot inherit what they must."""
@@ -300,47 +320,70 @@ class CacheFill:
         Returns:
             The metadata to store with each call's result, or None where either step has failed.
         """
-        if self._context.source.has_tags:
-            tags = [self._context.keys.tags(call.args, call.kwargs) for call in self._calls]
-        else:  # without ``tags=``, all calls have the same tags, if any
-            tags = [self._context.keys.tags((), {})] * len(self._calls)
+        tags = self._tags_of_each_call()
         claimed_indexes = yield from self._take_claims()
+        metadata_by_index = yield from self._read_metadata(claimed_indexes, tags)
+        return [metadata_by_index.get(index) for index in range(len(self._calls))]
 
+    def _tags_of_each_call(self) -> Sequence[Sequence[Key]]:
+        if self._context.source.has_tags:
+            return [self._context.keys.tags(call.args, call.kwargs) for call in self._calls]
+
+        # Without ``tags=``, the arguments make no difference.
+        common_tags = self._context.keys.tags((), {})
+        return [common_tags] * len(self._calls)
+
+    def _read_metadata(
+        self, indexes: list[int], tags: Sequence[Sequence[Key]]
+    ) -> Procedure[dict[int, Metadata]]:
+        """Return these calls' metadata by index, except where their tags could not be read."""
         metadata_by_index: dict[int, Metadata] = {}
-        for chunk in claims.in_chunks(claimed_indexes):
+        for chunk in claims.in_chunks(indexes):
             chunk_metadata = yield from self._lock_state.read_tag_tokens(
                 self._api, [tags[index] for index in chunk], self._context.base_metadata
             )
             if chunk_metadata is not None:
                 metadata_by_index.update(zip(chunk, chunk_metadata, strict=True))
-
-        return [metadata_by_index.get(index) for index in range(len(self._calls))]
+        return metadata_by_index
 
     def _take_claims(self) -> Procedure[list[int]]:
-        """Claim the calls' keys, and return the indexes of the calls for which that worked.
+        """Reserve (claim) the calls' keys, and return the indexes of the calls where that worked.
 
-        To claim an empty key is to store a small entry there, which the result later replaces. If
-        another caller's claim entry is there already, both callers are computing the same call.
+        To claim an empty key is to store a small entry there, which the result later replaces.
         """
-        holds_lock = self._lock_state.is_exclusive
-        yield from claims.take(self._api, self._claims, is_exclusive=holds_lock)
+        yield from claims.take(self._api, self._claims, is_exclusive=self._lock_state.is_exclusive)
         claimed_indexes = [index for index, claim in enumerate(self._claims) if claim.is_taken]
 
-        # A call can have a second (backup) key, but not in a refresh, which must replace the normal
-        # one. A key from ``key=`` has no alternatives either.
-        can_use_backup_key = self._is_miss and self._context.keys.scheme.has_variants
+        self._keep_own_claims_alive(claimed_indexes)
+        if self._can_use_backup_keys():
+            self._add_backup_claims(claimed_indexes)
+        return claimed_indexes
 
+    def _keep_own_claims_alive(self, claimed_indexes: Sequence[int]) -> None:
+        """Keep our claims from being evicted during the run, or we could not store the results."""
+        holds_lock = self._lock_state.is_exclusive
         for index in claimed_indexes:
             claim = self._claims[index]
             if holds_lock or claim.is_owned:
-                # This key is ours. Keep its claim entry from being evicted during the run, or we
-                # could not store the result.
                 self._lock_state.keys_to_keep_alive.append(claim.encoded_key)
-            elif claim.is_contended and can_use_backup_key:
-                # Another caller is computing this call too, perhaps from different files. Our
-                # result may then need a key of its own.
+
+    def _can_use_backup_keys(self) -> bool:
+        """Return whether a result may be stored under a second key if its normal key is taken."""
+        if self._lock_state.is_exclusive:
+            return False  # We hold the lock, so the normal key is ours.
+        if not self._is_miss:
+            return False  # A refresh must replace the result under the normal key.
+        return self._context.keys.scheme.has_variants  # A key from ``key=`` has no alternatives.
+
+    def _add_backup_claims(self, claimed_indexes: Sequence[int]) -> None:
+        """Prepare a second key for each call that another caller is computing at the same time.
+
+        That caller may read different files, and our result then needs a key of its own.
+        """
+        for index in claimed_indexes:
+            claim = self._claims[index]
+            if claim.is_contended and not claim.is_owned:
                 self._backup_claims[index] = Claim(self._api, self._calls[index].key)
-        return claimed_indexes
 
     # --- keys that another caller has claimed -----------------------------------------------------
 
@@ -368,14 +411,8 @@ class CacheFill:
         file. Both results should be kept. So the caller that came second has reserved a backup key
         before its run, and now switches to that key where necessary.
         """
-        to_move = self._results_with_backup_key(results)
-
-        # Ask the cluster which results can stay under their normal keys, and which are not needed
-        # any more. If it cannot answer, it is safe to move all results.
-        already_cached = set[int]()
-        with suppress(TierclusterError):
-            to_move = yield from self._select_needing_backup(to_move)
-            already_cached = yield from self._find_already_cached(to_move)
+        candidates = self._results_with_backup_key(results)
+        to_move, already_cached = yield from self._plan_moves(candidates)
 
         updated_results = list(results)
         for index, result in to_move.items():
@@ -385,6 +422,15 @@ class CacheFill:
             else:
                 updated_results[index] = self._switch_to_backup_claim(index, result)
         return updated_results
+
+    def _plan_moves(self, candidates: dict[int, Storable]) -> Procedure[_MovePlan]:
+        """Ask the cluster which results need their backup keys. If it cannot tell, all do."""
+        to_move = candidates
+        already_cached = set[int]()
+        with suppress(TierclusterError):
+            to_move = yield from self._select_needing_backup(candidates)
+            already_cached = yield from self._find_already_cached(to_move)
+        return _MovePlan(to_move, already_cached)
 
     def _results_with_backup_key(self, results: RunResults) -> dict[int, Storable]:
         """Return, by index, the storable results for which a backup key could be claimed."""
@@ -510,9 +556,7 @@ class CacheFill:
         """Turn the result of the call at ``index`` into the entry that is to be stored."""
         codec = self._api.values
         is_row = result.batch_size is not None  # one item's result, from a batched function
-
-        # Step 2 searches the user's value for paths. In a row, that value has a wrapper around it.
-        users_value = rows.part_of(result.value) if is_row else result.value
+        users_value = rows.part_of(result.value) if is_row else result.value  # without a wrapper
 
         # A row of numbers is packed as bytes, which the user's own serializer may not accept.
         must_unpack = is_row and not codec.is_built_in
@@ -692,18 +736,7 @@ class CacheFill:
             outcomes = self._handle_failed_store(error, writer, writes, results)
         yield from writer.record_stored(writes)
 
-        # The remaining results have reached the cache. Each was either stored, or refused
-        # (superseded) because its key was written or invalidated during the run.
-        # Hot path: locals are quicker than enum members, and `_new` than ``Outcome(...)``.
-        stored_state = State.STORED
-        stored_status = Status.STORED
-        no_reason = None
-        for write in writes:
-            index = write.call_index
-            if index not in outcomes:
-                is_stored = write.entry.claim.state is stored_state
-                status = stored_status if is_stored else Status.SUPERSEDED
-                outcomes[index] = _new(Outcome, (results[index].value, status, no_reason))
+        _add_outcomes_of_answered_writes(outcomes, writes, results)
         return outcomes
 
     def _may_read_reply_later(self, writes: Sequence[EncodedResult], results: RunResults) -> bool:
@@ -738,6 +771,26 @@ class CacheFill:
             else:
                 outcomes[write.call_index] = self._context.report_not_stored(value, error)
         return outcomes
+
+
+def _add_outcomes_of_answered_writes(
+    outcomes: dict[int, Outcome], writes: Sequence[EncodedResult], results: RunResults
+) -> None:
+    """Add an outcome for each write that has none yet, which means that it has reached the cache.
+
+    It was either stored, or refused (superseded) because its key was written or invalidated during
+    the run.
+    """
+    # Hot path: locals are quicker than enum members, and `_new` than ``Outcome(...)``.
+    stored_state = State.STORED
+    stored_status = Status.STORED
+    no_reason = None
+    for write in writes:
+        index = write.call_index
+        if index not in outcomes:
+            is_stored = write.entry.claim.state is stored_state
+            status = stored_status if is_stored else Status.SUPERSEDED
+            outcomes[index] = _new(Outcome, (results[index].value, status, no_reason))
 
 
 def _mark_as_not_stored(result: Storable | Outcome, failure: Outcome) -> Outcome:

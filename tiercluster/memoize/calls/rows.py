@@ -93,27 +93,36 @@ def split(
     """
     library = library_of(result)
     type_name = f"{library}.{type(result).__name__}"
+    _check_splittable(result, type_name, item_count=len(items))
+    _check_one_row_per_item(result, function_name, item_count=len(items))
+
+    if library == "pandas" and _index_identifies_items(result, items, split_arguments):
+        type_name += _WITH_LABELS  # so that `join` keeps the index instead of renumbering the rows
+    if library == "scipy":
+        result = result.tocsr()  # not all sparse formats can be sliced
+    return _take_rows(result, type_name, row_count=len(items))
+
+
+def _check_splittable(result: Any, type_name: str, *, item_count: int) -> None:
+    """Raise `Unsplittable` unless a result is of a supported type, and clearly consists of rows."""
     if type_name not in _RESULT_TYPES or not _has_rows(result):
         raise Unsplittable(f"returns a {type(result).__name__} that cannot be split into rows")
-    if _may_be_tuple_of_columns(result, len(items)):
+    if _may_be_tuple_of_columns(result, item_count):
         raise Unsplittable("returns a tuple that may hold columns instead of rows")
 
+
+def _check_one_row_per_item(result: Any, function_name: str, *, item_count: int) -> None:
     row_count = _count_rows(result)
-    if len(items) == 1 and row_count > 1:
+    if item_count == 1 and row_count > 1:
         # A function that calls `squeeze` drops the axis of the items if a batch has only one. It
         # may still be right for the caller's whole list, so this is not a ValueError.
         raise Unsplittable("returns several rows for a single item")
-    if row_count != len(items):
-        raise ValueError(f"{function_name} returned {row_count} results for {len(items)} items")
+    if row_count != item_count:
+        raise ValueError(f"{function_name} returned {row_count} results for {item_count} items")
 
-    # A pandas index may identify the items, or merely count the rows of this batch. Mark the first
-    # kind, so that `join` keeps that index instead of numbering the rows again.
-    if library == "pandas" and _index_identifies_items(result, items, split_arguments):
-        type_name += _WITH_LABELS
-    if library == "scipy":
-        result = result.tocsr()  # not all sparse formats can be sliced
 
-    # The rows of a numeric array are stored as raw bytes if they are small, which is quicker.
+def _take_rows(result: Any, type_name: str, *, row_count: int) -> list[Row]:
+    """Return a result's rows. Small rows of a numeric array are raw bytes, which is quicker."""
     if type_name == _ARRAY:
         packed_rows = _pack_rows(result)
         if packed_rows is not None:
@@ -187,20 +196,32 @@ def _index_identifies_items(
     """
     if is_default_index(result.index):
         return False
+    if _are_labels_from_inputs(result.index.tolist(), items, split_arguments):
+        return True
+    if not _holds_integers(result.index):
+        return True  # Only integers can be mistaken for row numbers.
+    return _integer_index_identifies_items(result, items)
 
-    labels = result.index.tolist()
+
+def _are_labels_from_inputs(
+    labels: list[Any], items: Sequence[Any], split_arguments: Sequence[Any]
+) -> bool:
+    """Return whether a result's labels are the items themselves, or the index of an argument.
+
+    Raises:
+        Unsplittable: They are, but in a different order.
+    """
     for input_labels in _labels_of_inputs(items, split_arguments):
         if labels == input_labels:
             return True
         is_reordered = len(labels) == len(input_labels) and set(labels) == set(input_labels)
         if is_reordered:
             raise Unsplittable("returns its rows in a different order than its items")
+    return False
 
-    # Only integers can be mistaken for row numbers.
-    has_integer_labels = result.index.dtype.kind in "iu"  # signed or unsigned
-    if not has_integer_labels:
-        return True
-    return _integer_index_identifies_items(result, items)
+
+def _holds_integers(index: Any) -> bool:
+    return index.dtype.kind in "iu"  # signed or unsigned
 
 
 def _labels_of_inputs(items: Sequence[Any], split_arguments: Sequence[Any]) -> Iterator[list[Any]]:
@@ -389,33 +410,38 @@ def _join_packed(rows: Sequence[Row]) -> Any:
     if len(packed_rows) < len(rows):
         return None
 
-    first_row = packed_rows[0]
-    header = _header_of(first_row)
-    first_array = _numpy_formats().unpack_small_array(first_row)
+    header = _header_of(packed_rows[0])
+    first_array = _numpy_formats().unpack_small_array(packed_rows[0])
     have_same_header = all(map(bytes.startswith, packed_rows, repeat(header)))
     if len(first_array) != 1 or not have_same_header:
         return None
+    return _copy_numbers_into_array(packed_rows, first_array, header_bytes=len(header))
 
+
+def _copy_numbers_into_array(packed_rows: list[bytes], first_array: Any, header_bytes: int) -> Any:
+    """Build one array from the numbers in packed rows, which are all laid out like the first.
+
+    Concatenated, the packed rows look like this:
+
+        | header | numbers of row 0 | header | numbers of row 1 | ...
+                 ^ offset
+                 |<------ row stride ------->|
+
+    An array with that offset and stride sees only the numbers, which can then be copied at once.
+    """
     numpy = import_module("numpy")
     row_shape = first_array.shape[1:]
-    joined = numpy.empty((len(rows), *row_shape), first_array.dtype)
+    joined = numpy.empty((len(packed_rows), *row_shape), first_array.dtype)
 
-    # Concatenated, the packed rows look like this:
-    #
-    #     | header | numbers of row 0 | header | numbers of row 1 | ...
-    #              ^ offset
-    #              |<------ row stride ------->|
-    #
-    # An array with that offset and stride sees only the numbers, which can then be copied at once.
-    row_stride = len(first_row)
+    row_stride = len(packed_rows[0])
     strides_within_row = first_array.strides[1:]
-    for start in range(0, len(rows), _ROWS_PER_COPY):
+    for start in range(0, len(packed_rows), _ROWS_PER_COPY):
         block = packed_rows[start : start + _ROWS_PER_COPY]
         joined[start : start + len(block)] = numpy.ndarray(
             shape=(len(block), *row_shape),
             dtype=first_array.dtype,
             buffer=b"".join(block),
-            offset=len(header),
+            offset=header_bytes,
             strides=(row_stride, *strides_within_row),
         )
     return joined
@@ -440,18 +466,21 @@ def _join_arrays(parts: list[Any]) -> Any:
 
 def _join_masked_arrays(parts: list[Any]) -> Any:
     """Join masked arrays. NumPy's own function would reset the fill value and soften the mask."""
-    ma = import_module("numpy.ma")
-    mask = ma.nomask  # NumPy's shorthand for "no element is masked"
-    if any(part.mask is not ma.nomask for part in parts):
-        mask = _join_arrays([ma.getmaskarray(part) for part in parts])
-
+    mask = _join_masks(parts)
     first = parts[0]
-    return ma.MaskedArray(
+    return import_module("numpy.ma").MaskedArray(
         _join_arrays([part.data for part in parts]),
         mask,
         fill_value=first._fill_value,  # The public default may not fit the dtype.
         hard_mask=first.hardmask,
     )
+
+
+def _join_masks(masked_arrays: list[Any]) -> Any:
+    ma = import_module("numpy.ma")
+    if all(array.mask is ma.nomask for array in masked_arrays):
+        return ma.nomask  # NumPy's shorthand for "no element is masked"
+    return _join_arrays([ma.getmaskarray(array) for array in masked_arrays])
 
 
 def _join_and_renumber_pandas(parts: list[Any]) -> Any:
@@ -468,10 +497,14 @@ def _join_data_frames(frames: list[Any]) -> Any:
     distinct_dtypes = {tuple(frame.dtypes) for frame in frames}
     if len(distinct_dtypes) == 1:
         return pandas.concat(frames)
+    return _join_column_by_column(frames)
 
-    # Start with only the index, and add one column at a time so that each gets its own dtype.
+
+def _join_column_by_column(frames: list[Any]) -> Any:
+    """Concatenate one-row DataFrames so that the dtype of each column is inferred separately."""
     column_names = frames[0].columns
-    joined = pandas.concat([frame.iloc[:, :0] for frame in frames])
+    frames_without_columns = [frame.iloc[:, :0] for frame in frames]
+    joined = import_module("pandas").concat(frames_without_columns)
     for position, name in enumerate(column_names):
         column = _join_series([frame.iloc[:, position] for frame in frames])
         joined.insert(position, name, column.array, allow_duplicates=True)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
 from queue import LifoQueue, PriorityQueue, SimpleQueue
@@ -166,9 +166,8 @@ class DefaultKeyRun:
         self._call = call
         self._workers = WorkerDetector()
 
-        # The reasons not to store the result. Before the run, there can be only one kind: a helper
-        # under `functools.cache` (a *memo*) that holds a value from outdated inputs.
-        self._hidden_inputs = list(check_memos(scheme.settings, call, guessed={}, seen={}))
+        # The reasons not to store the result.
+        self._hidden_inputs = self._find_outdated_helper_values(call)
 
         # Copying `sys.modules` is slow, and needed only if the function may import more modules.
         self._modules_before = sys.modules.copy() if call.modules_to_import else None
@@ -176,27 +175,34 @@ class DefaultKeyRun:
         # The watch records what the function reads, except for what the user has excluded.
         self._exclusions = Exclusions(scheme.input_checker, scheme.arguments.excluded_paths(call))
         self._watch = Watch(self._exclusions)
-
-        # If the function starts threads, the cached calls in them must count as part of this run.
-        follow_into_threads(self._watch)
-        flights.follow_into_threads(self._watch)
+        self._include_cached_calls_in_threads()
 
         # These track values that helpers keep in memory, and modules that are imported by name.
         self._loaders = Loaders(call, self._watch, current_inheritance())
         self._plugins = PluginInputs(scheme, call, self._watch)
 
-        # The key covers the path arguments that are files. For a folder, or a path that does not
-        # exist yet, note what is there now, so that we can tell which files the run adds.
+        self._record_path_arguments_outside_key()
+        _discard_pending_generator_states()
+        self._random_generators = DrawDetector()
+
+    def _find_outdated_helper_values(self, call: Call) -> list[HiddenInput]:
+        """Report each helper under `functools.cache` that holds a value from outdated inputs."""
+        return list(check_memos(self._settings, call, guessed={}, seen={}))
+
+    def _include_cached_calls_in_threads(self) -> None:
+        """Treat the cached calls in any threads that the function starts as part of this run."""
+        follow_into_threads(self._watch)
+        flights.follow_into_threads(self._watch)
+
+    def _record_path_arguments_outside_key(self) -> None:
+        """Note what is now at each path argument, so that we can tell which files the run adds.
+
+        This is for folders and for paths that do not exist yet. The key already covers files.
+        """
+        call = self._call
         for path in call.paths:
             if call.is_watched and path not in call.files:
                 self._watch.record_path_argument(path)
-
-        # Checking a stored result notes the states that a hit must give to the random generators.
-        # If that result then failed to load, the states are still there, and must not be applied.
-        scope = current_scope.get()
-        if scope is not None:
-            scope.generator_states.clear()
-        self._random_generators = DrawDetector()
 
     def compute(self, step: Compute) -> Procedure[Any]:
         """Have the user's function called, and record its inputs unless it has ``watch=False``."""
@@ -220,6 +226,20 @@ class DefaultKeyRun:
         Raises:
             SerializationError: An input has changed, or could not be observed throughout the run.
         """
+        self._check_watch_was_uninterrupted()
+
+        # We cannot observe worker processes, so some of the checks below are stricter with them.
+        self._watch.has_workers |= self._workers.have_workers_existed()
+
+        yield from self._check_arguments_and_code_unchanged()
+        call_after = yield from self._check_external_inputs_unchanged()
+        self._check_no_hidden_imports(call_after)
+
+        if self._watch.has_workers:
+            self._remember_code_of_workers(call_after)
+        return call_after
+
+    def _check_watch_was_uninterrupted(self) -> None:
         if self._watch.interruption is not None:
             raise SerializationError(
                 f"{self._watch.interruption} while the function was running, so tiercluster could "
@@ -227,28 +247,22 @@ class DefaultKeyRun:
                 "notice when they change"
             )
 
-        # We cannot observe worker processes, so some of the checks below are stricter with them.
-        self._watch.has_workers |= self._workers.have_workers_existed()
-
-        # Hashing the inputs again takes as long as the first time. If that was slow, let other
-        # tasks run first.
-        if self._call.check_s > NOTICEABLE_CHECK_S:
+    def _check_arguments_and_code_unchanged(self) -> Procedure[None]:
+        """Hash the call's arguments, code and libraries again, and raise if any has changed."""
+        was_hashing_slow = self._call.check_s > NOTICEABLE_CHECK_S
+        if was_hashing_slow:  # It will be as slow again, so let other tasks run first.
             yield from yield_to_event_loop()
 
         self._scheme.arguments.check_unchanged(self._call)
         self._scheme.code.check_unchanged(self._call)
         self._scheme.libraries.check_unchanged(self._call)
 
-        # External inputs are files and the entries of ``depends_on=``. If the call has any,
-        # reading them again gives a new `Call`, which is compared with the old one.
+    def _check_external_inputs_unchanged(self) -> Procedure[Call]:
+        """Check the call's files and ``depends_on=`` entries, and return the call as it is now."""
         call_after = yield from self._reread_external_inputs()
-        if call_after is not self._call:
+        has_external_inputs = call_after is not self._call
+        if has_external_inputs:
             check_external_inputs(self._call, call_after, self._watch)
-
-        self._check_no_hidden_imports(call_after)
-
-        if self._watch.has_workers:
-            self._remember_code_of_workers(call_after)
         return call_after
 
     def _reread_external_inputs(self) -> Procedure[Call]:
@@ -294,19 +308,18 @@ class DefaultKeyRun:
         if self._modules_before is None:  # All that the function imports was loaded already.
             return
 
-        new_modules = []
-        for name, module in sys.modules.copy().items():
-            # `sys.modules` may also hold objects that are not modules, and have no globals.
-            if name not in self._modules_before and globals_in(module) and is_user_code(module):
-                new_modules.append(name)
-
-        # A package with a ``__getattr__`` may load ``package.name`` only when it is first used. So
-        # also add any other name that was waiting to be imported before the run, and now is loaded.
-        other_candidates = self._call.modules_to_import.difference(new_modules)
-        new_modules += sorted(filter(is_loaded, other_candidates))
-
+        new_modules = _user_modules_loaded_since(self._modules_before)
+        new_modules += self._find_lazily_loaded(already_found=new_modules)
         if new_modules:
             yield from catalog.add_imports(self._scheme.imports_id(calls), new_modules, ttl_s)
+
+    def _find_lazily_loaded(self, already_found: Sequence[str]) -> list[str]:
+        """Return any other names that were waiting to be imported before the run, and now are.
+
+        A package with a ``__getattr__`` may load ``package.name`` only when it is first used.
+        """
+        candidates = self._call.modules_to_import.difference(already_found)
+        return sorted(filter(is_loaded, candidates))
 
     def add_late_imports_to_key(self, error: ImportedLate) -> Procedure[Call]:
         """Derive the key again, so that it covers the modules that the function has imported.
@@ -346,20 +359,30 @@ class DefaultKeyRun:
         Raises:
             HasHiddenInputs: The run has an input that no hit could check.
         """
-        inputs_per_result: list[tuple[Input, ...]]
         if self._call.is_watched:
             inputs_per_result = yield from self._collect_inputs(call, result, items)
         else:
-            # With ``watch=False``, no files or variables were recorded. Still refuse the result if
-            # a helper under `functools.cache` (a *memo*) holds a value from outdated inputs.
-            no_inputs = ()
-            inputs_per_result = [no_inputs] * _count_results(items)
-            self._hidden_inputs += check_memos(self._settings, call, guessed={}, seen={})
+            inputs_per_result = self._collect_inputs_of_unwatched_run(call, items)
 
         yield from self._inherit_from_calls_in_other_processes(call)
         common_trace = self._build_common_trace(call, is_batch=bool(items))
+        return self._pack_traces(common_trace, inputs_per_result)
 
-        # The items of a batch mostly have the same inputs, so each distinct trace is packed once.
+    def _collect_inputs_of_unwatched_run(
+        self, call: Call, items: Sequence[Any]
+    ) -> list[tuple[Input, ...]]:
+        """Return no inputs for each result, since ``watch=False`` records no files or variables.
+
+        A helper that holds an outdated value still keeps the results from being stored.
+        """
+        self._hidden_inputs += self._find_outdated_helper_values(call)
+        no_inputs: tuple[Input, ...] = ()
+        return [no_inputs] * _count_results(items)
+
+    def _pack_traces(
+        self, common_trace: Trace, inputs_per_result: Sequence[tuple[Input, ...]]
+    ) -> list[bytes]:
+        """Serialize each result's trace. Equal traces, as is usual in a batch, are packed once."""
         distinct_inputs = dict.fromkeys(inputs_per_result)
         trace_by_inputs = {
             inputs: self._pack_trace(common_trace, inputs) for inputs in distinct_inputs
@@ -399,29 +422,13 @@ class DefaultKeyRun:
         could not see, and then hashes them all. It returns the inputs of each item of a batch, or
         of the only result of a single call.
         """
-        # 1. An API client may have read its environment variables in an earlier run, when it was
-        #    created. They affect this run too.
         self._record_settings_of_reused_clients(call)
-
-        # 2. Modules that were imported by a computed name ("plugins") have inputs of their own.
-        call_with_plugins = self._plugins.record(call, batch_items)
-        libraries_of_plugins = call_with_plugins.library_modules - call.library_modules
-        self._watch.libraries.update(libraries_of_plugins)
-
-        # 3. The watch does not see the files that native code opens. So collect the strings that
-        #    the function had access to, since any of them may be the path of such a file.
-        extra_values = (*batch_items, *self._environment_values(call))
-        strings = collect_call_strings(self._settings.function, call_with_plugins, extra_values)
+        call_with_plugins = self._record_plugins(call, batch_items)
+        strings = self._collect_possible_paths(call, call_with_plugins, batch_items)
         self._note_unobservable_uses(call, strings)
+        self._record_files_behind_kept_values(call, call_with_plugins, batch_items)
 
-        # 4. A helper such as ``load_model()`` may have read a file in an earlier run, and kept the
-        #    value in memory. A run that uses the value depends on that file too.
-        passed_values = [*batch_items, *(argument.value for argument in call.arguments)]
-        self._hidden_inputs += self._loaders.record(
-            call_with_plugins, passed_values, self._plugins.helpers_filled_before
-        )
-
-        # 5. Hash the inputs. That reads files, which an async client does in a thread.
+        # Hashing the inputs reads files, which an async client does in a thread.
         checker = self._scheme.input_checker_for(call)
         recording = Recording(self._watch, strings, checker, files_in_key=call.files)
         hash_inputs = partial(recording.collect_inputs, result, batch_items)
@@ -429,6 +436,35 @@ class DefaultKeyRun:
 
         self._note_uncheckable_inputs(call, call_with_plugins, recording)
         return inputs_per_result
+
+    def _record_plugins(self, call: Call, batch_items: Sequence[Any]) -> Call:
+        """Record the inputs of modules imported by name, and return the call with their code."""
+        call_with_plugins = self._plugins.record(call, batch_items)
+        libraries_of_plugins = call_with_plugins.library_modules - call.library_modules
+        self._watch.libraries.update(libraries_of_plugins)
+        return call_with_plugins
+
+    def _collect_possible_paths(
+        self, call: Call, call_with_plugins: Call, batch_items: Sequence[Any]
+    ) -> CallStrings:
+        """Collect the strings that the function had access to, since any of them may be a path.
+
+        That is how we find the files that native code opens, which the watch does not see.
+        """
+        extra_values = (*batch_items, *self._environment_values(call))
+        return collect_call_strings(self._settings.function, call_with_plugins, extra_values)
+
+    def _record_files_behind_kept_values(
+        self, call: Call, call_with_plugins: Call, batch_items: Sequence[Any]
+    ) -> None:
+        """Record the files from which values in memory were loaded, if the run has used those.
+
+        A helper such as ``load_model()`` may have kept what it read in an earlier run.
+        """
+        passed_values = [*batch_items, *(argument.value for argument in call.arguments)]
+        self._hidden_inputs += self._loaders.record(
+            call_with_plugins, passed_values, self._plugins.helpers_filled_before
+        )
 
     def _note_uncheckable_inputs(
         self, call: Call, call_with_plugins: Call, recording: Recording
@@ -490,18 +526,7 @@ class DefaultKeyRun:
         if not workers:
             return False
 
-        # A worker keeps the code that it has imported, even if the source files change.
-        functions = [
-            function for code in call.reachable_code for function in code.definitions.functions
-        ]
-        files_kept_in_memory = {function.__code__.co_filename for function in functions}
-
-        # If the code has `functools.cache` helpers, the worker may also keep data from files.
-        may_keep_loaded_data = any(code.memo_digests for code in call.reachable_code)
-        if may_keep_loaded_data:
-            files_kept_in_memory.update(call.files)
-            files_kept_in_memory.update(used.name for used in inputs if used.kind is Kind.FILE)
-
+        files_kept_in_memory = _files_that_workers_may_keep(call, inputs)
         code_digests = [code.digest for code in call.reachable_code]
         return self._workers.may_be_outdated(workers, code_digests, files_kept_in_memory)
 
@@ -571,27 +596,30 @@ class DefaultKeyRun:
 
         Such a result must not be stored, unless the user has listed the input in ``untracked=``.
         """
-        hidden_inputs = [*self._hidden_inputs, *unrepeatable_random_draws]
-        hidden_inputs += find_missing_dependencies(call)  # ``depends_on=`` may have a typo
-        hidden_inputs += find_other_caches(call, list(self._watch.read))  # such as joblib's
-
-        # For ``import_module(name)``, we learn the module only by watching the run. That is not
-        # possible in worker processes, or with ``watch=False``.
-        has_seen_all_imports = self._call.is_watched and not self._watch.has_workers
-        if not has_seen_all_imports:
-            hidden_inputs += call.computed_imports
-
-        # The run may have unpickled objects whose classes, and so their code, are not in the key.
-        hidden_inputs += self._scheme.code.find_code_outside_key(call, self._watch.unpickled)
-
-        # An input without a name cannot be listed in ``untracked=``.
-        not_excluded = [
-            hidden
-            for hidden in hidden_inputs
-            if hidden.name is None or not self._exclusions.excludes_name(hidden.name)
+        hidden_inputs = [
+            *self._hidden_inputs,
+            *unrepeatable_random_draws,
+            *find_missing_dependencies(call),  # ``depends_on=`` may have a typo
+            *find_other_caches(call, list(self._watch.read)),  # such as joblib's
+            *self._find_unobserved_imports(call),
+            # The run may have unpickled objects whose classes are not in the key.
+            *self._scheme.code.find_code_outside_key(call, self._watch.unpickled),
         ]
+        not_excluded = [hidden for hidden in hidden_inputs if not self._is_untracked(hidden)]
         if not_excluded:
             raise HasHiddenInputs(self._settings.name, not_excluded)
+
+    def _find_unobserved_imports(self, call: Call) -> Iterable[HiddenInput]:
+        """Return the imports like ``import_module(name)`` whose module we could not learn.
+
+        We learn it only by watching the run: not in worker processes, or with ``watch=False``.
+        """
+        has_seen_all_imports = self._call.is_watched and not self._watch.has_workers
+        return () if has_seen_all_imports else call.computed_imports
+
+    def _is_untracked(self, hidden: HiddenInput) -> bool:
+        """Return whether the user has listed an input in ``untracked=``, which takes a name."""
+        return hidden.name is not None and self._exclusions.excludes_name(hidden.name)
 
     def _find_inputs_outside_key(self, call: Call) -> Iterator[Input]:
         """Yield the secrets that the key leaves out, and the libraries that only a run shows."""
@@ -664,6 +692,43 @@ class Exclusions:
         for pattern in sorted(self._used_patterns):
             option = Input(Kind.UNTRACKED, Root.NONE, os.fsencode(pattern))
             yield self._checker.with_current_state(option)
+
+
+def _discard_pending_generator_states() -> None:
+    """Forget the states that a hit was about to give to the random generators.
+
+    Checking a stored result notes those states. If the result then failed to load, they are still
+    there, and must not be applied.
+    """
+    scope = current_scope.get()
+    if scope is not None:
+        scope.generator_states.clear()
+
+
+def _user_modules_loaded_since(modules_before: Container[str]) -> list[str]:
+    return [
+        name
+        for name, module in sys.modules.copy().items()
+        # `sys.modules` may also hold objects that are not modules, and have no globals.
+        if name not in modules_before and globals_in(module) and is_user_code(module)
+    ]
+
+
+def _files_that_workers_may_keep(call: Call, inputs: Iterable[InputId]) -> set[str]:
+    """Return the files whose old contents a worker process may still hold after they change."""
+    # A worker keeps the code that it has imported.
+    paths = {
+        function.__code__.co_filename
+        for code in call.reachable_code
+        for function in code.definitions.functions
+    }
+
+    # With helpers under `functools.cache`, it may also keep the data that they have loaded.
+    has_caching_helpers = any(code.memo_digests for code in call.reachable_code)
+    if has_caching_helpers:
+        paths.update(call.files)
+        paths.update(used.name for used in inputs if used.kind is Kind.FILE)
+    return paths
 
 
 def _check_all_loaded(modules: set[str], problem: str) -> None:

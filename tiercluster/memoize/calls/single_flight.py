@@ -169,6 +169,12 @@ class LockState:
 
         A tag's token is a random value that changes when the tag is invalidated. If the tokens
         cannot be read, this returns None, and the values cannot be cached.
+
+        Call this before computing the values. Otherwise:
+
+        1. We read the old price from the database.
+        2. Another client changes the price, and invalidates its tag.
+        3. We read the tag's new token, and store the old price with it, as valid.
         """
         if not any(tags_per_value):
             return [base] * len(tags_per_value)
@@ -176,19 +182,11 @@ class LockState:
         ids_per_value = [tag_ids(tags) for tags in tags_per_value]
         distinct_ids = list(dict.fromkeys(chain.from_iterable(ids_per_value)))
 
-        # The tokens must be read before the value is computed. Otherwise:
-        # 1. We read the old price from the database.
-        # 2. Another client changes the price, and invalidates its tag.
-        # 3. We read the tag's new token, and store the old price with it, as valid.
-        is_persistent = api.persists(base.persist)
-        read = api.tags.add_tokens_by_id(distinct_ids, base, is_persistent)
-        combined_metadata = yield from api.errors.best_effort(with_one_timeout(read), fallback=None)
+        combined_metadata = yield from _read_current_tokens(api, distinct_ids, base)
         if combined_metadata is None:
             return None
 
-        # If a token were evicted during the computation, the value would be invalid from the start.
-        token_keys = api.tags.encode_keys(tag for tag, _ in combined_metadata.tokens)
-        self.keys_to_keep_alive.extend(token_keys)
+        self._keep_tokens_alive(api, combined_metadata)
 
         # Give each value only the tokens of its own tags.
         token_by_id = dict(zip(distinct_ids, combined_metadata.tokens, strict=True))
@@ -196,6 +194,11 @@ class LockState:
             combined_metadata._replace(tokens=tuple(token_by_id[tag_id] for tag_id in ids))
             for ids in ids_per_value
         ]
+
+    def _keep_tokens_alive(self, api: Api, metadata: Metadata) -> None:
+        """Prevent the tokens' eviction during the computation, which would invalidate the value."""
+        token_keys = api.tags.encode_keys(tag for tag, _ in metadata.tokens)
+        self.keys_to_keep_alive.extend(token_keys)
 
     @contextmanager
     def while_function_runs(self) -> Iterator[None]:
@@ -259,6 +262,13 @@ class LockState:
 
         # Once retrying has taken as long as the computation did, recomputing is quicker.
         return min(compute_time_s, MAX_RETRY_PERIOD_S)
+
+
+def _read_current_tokens(api: Api, ids: list[bytes], base: Metadata) -> Procedure[Metadata | None]:
+    """Return ``base`` with the tokens of the tags with these ids; None if they cannot be read."""
+    is_persistent = api.persists(base.persist)
+    read = api.tags.add_tokens_by_id(ids, base, is_persistent)
+    return (yield from api.errors.best_effort(with_one_timeout(read), fallback=None))
 
 
 @dataclass(frozen=True, slots=True)
@@ -344,17 +354,13 @@ def _load_once_in_process(loader: Loader, missed_at: float) -> Procedure[Outcome
     lock_state = LockState()
     failures = 0
 
-    # Waiting is pointless during an outage, because we get the leader's value from the cache.
-    while failures < MAX_FAILED_FLIGHTS and not loader.api.circuit_breaker.is_open:
+    while _is_worth_waiting(loader, failures):
         flight, is_leader = flights.begin_or_find(key, owns_claim=loader.owns_claim)
         if is_leader:
             with flight.leading():
-                # Read again if an earlier leader has stored the value since our miss. That cannot
-                # be so if our own read has reserved ("claimed") the empty key.
-                may_be_stored = not loader.owns_claim and flights.was_stored_since(key, missed_at)
-                return (yield from _lead(flight, loader, lock_state, read_first=may_be_stored))
+                read_first = _may_be_stored_since(missed_at, loader, key)
+                return (yield from _lead(flight, loader, lock_state, read_first=read_first))
 
-        # Another caller is leading, so wait for it.
         ending = yield from flight.wait()
         lock_state = LockState(has_waited=True)
         if ending is None:
@@ -376,6 +382,20 @@ def _load_once_in_process(loader: Loader, missed_at: float) -> Procedure[Outcome
     return (yield from loader.compute_and_store(lock_state))
 
 
+def _is_worth_waiting(loader: Loader, failures: int) -> bool:
+    """Return whether to wait for another caller's value, after this many have failed to deliver."""
+    if failures >= MAX_FAILED_FLIGHTS:
+        return False
+    return not loader.api.circuit_breaker.is_open  # in an outage, we could not read that value
+
+
+def _may_be_stored_since(missed_at: float, loader: Loader, key: tuple[int, bytes]) -> bool:
+    """Return whether another caller in this process may have stored the value since our miss."""
+    if loader.owns_claim:  # Our own read has reserved the empty key.
+        return False
+    return flights.was_stored_since(key, missed_at)
+
+
 def _lead(
     flight: Flight, loader: Loader, lock_state: LockState, *, read_first: bool
 ) -> Procedure[Outcome]:
@@ -393,13 +413,17 @@ def _lead(
         flight.finish(Ending.FAILED)
         raise
 
+    flight.finish(_ending_for(outcome))
+    return outcome
+
+
+def _ending_for(outcome: Outcome) -> Ending:
+    """Return what to tell the callers that have waited for this outcome."""
     if outcome.reason == EXCLUDED:
         # ``unless=`` or ``cache_none=`` has rejected this result, but may accept the next one. So
         # let a waiting caller try again, as after a failure.
-        flight.finish(Ending.FAILED)
-    else:
-        flight.finish(_ENDINGS[outcome.status])
-    return outcome
+        return Ending.FAILED
+    return _ENDINGS[outcome.status]
 
 
 def lock_name(api: Api, encoded_key: bytes) -> bytes:
@@ -518,21 +542,16 @@ class SingleFlight:
         return has_time_left and not self._api.is_closed
 
     def _poll(self) -> Procedure[Just | None]:
-        """Return the value if it has been stored by now. Otherwise check on the lock's holder.
-
-        If the holder is not going to deliver a value, this ends the wait.
-        """
+        """Return the value if it has been stored by now. Otherwise check on the lock's holder."""
         cached = yield from self._loader.read()
-        if cached is not None:
-            return cached
+        if cached is None:
+            yield from self._check_on_lock_holder()
+        return cached
 
-        # A holder whose function fails leaves a marker entry. The marker's key contains the version
-        # of that holder's lock, so we ask about the holder that the previous poll has seen.
+    def _check_on_lock_holder(self) -> Procedure[None]:
+        """Note who holds the lock now, and end the wait if no value is going to be delivered."""
         lock_key = lock_name(self._api, self._encoded_key)
-        marker_key = _failure_marker_name(
-            self._api, self._encoded_key, self._last_seen_lock_version
-        )
-        peek = PeekOp((lock_key, marker_key))
+        peek = PeekOp((lock_key, self._failure_marker_of_last_seen_holder()))
         yield peek
         lock_version, marker_version = peek.versions
         lock_ttl_s = peek.ttls[0]
@@ -544,7 +563,10 @@ class SingleFlight:
         would_deadlock = _is_held_by_enclosing_call(lock_key)  # the holder is waiting for us
         if has_holder_failed or would_deadlock:
             self._has_stopped_waiting = True
-        return None
+
+    def _failure_marker_of_last_seen_holder(self) -> bytes:
+        """Return the key of the entry that the holder from the previous poll leaves if it fails."""
+        return _failure_marker_name(self._api, self._encoded_key, self._last_seen_lock_version)
 
     def _warn_if_overdue(self, lock_ttl_s: float | None) -> None:
         """Warn if the holder has stopped renewing its lock, since our wait may look like a hang."""
@@ -649,15 +671,18 @@ class SingleFlight:
         deadline = monotonic() + self._api.options.timeout
         with suppress(TierclusterError):
             if leave_failure_marker:
-                marking = mark_failure(
-                    self._api, self._encoded_key, cache_lock, FAILURE_MARKER_TTL_S
-                )
-                yield from with_deadline(deadline, marking)
+                yield from with_deadline(deadline, self._mark_failure(cache_lock))
             yield from with_deadline(deadline, cache_lock.release())
+            self._warn_if_lock_was_lost(cache_lock)
 
-            if cache_lock.is_renewed and cache_lock.has_lapsed:
-                error = TierclusterError(_LOCK_LOST_WARNING)
-                self._api.swallowed.note(error, "the value may have been computed twice")
+    def _mark_failure(self, cache_lock: CacheLock) -> Procedure[None]:
+        """Tell the callers that wait for our lock not to expect a value."""
+        return mark_failure(self._api, self._encoded_key, cache_lock, ttl_s=FAILURE_MARKER_TTL_S)
+
+    def _warn_if_lock_was_lost(self, cache_lock: CacheLock) -> None:
+        if cache_lock.is_renewed and cache_lock.has_lapsed:
+            error = TierclusterError(_LOCK_LOST_WARNING)
+            self._api.swallowed.note(error, "the value may have been computed twice")
 
 
 def _is_held_by_enclosing_call(lock_key: bytes) -> bool:

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import Final, NamedTuple
 
 from tiercluster.calls.api import Api
@@ -81,9 +80,19 @@ def read_stored_variants(
     their inputs have changed, and downloads no large values.
     """
     all_keys = [variant_key for key in encoded_keys for variant_key in variant_keys(key)]
-    unread_keys = list(dict.fromkeys(all_keys))
+    stored = yield from _read_valid_entries(api, all_keys)
 
+    # A large result is stored in several parts, and is useless if one of them has been evicted.
+    incomplete_keys = yield from _find_incomplete(api, stored)
+    for key in incomplete_keys:
+        del stored[key]
+    return stored
+
+
+def _read_valid_entries(api: Api, keys: Sequence[bytes]) -> Procedure[dict[bytes, StoredVariant]]:
+    """Return the valid entries under these keys, using as many requests as their sizes need."""
     stored: dict[bytes, StoredVariant] = {}
+    unread_keys = list(dict.fromkeys(keys))
     while unread_keys:
         read = ShortGetOp(unread_keys, meta=True)
         read.inline_bytes = api.store.inline_bytes
@@ -93,11 +102,6 @@ def read_stored_variants(
         for position, entry in entries.items():
             stored[unread_keys[position]] = StoredVariant(entry, read, position)
         unread_keys = list(read.left_out)  # those whose values did not fit into the reply
-
-    # A large result is stored in several parts, and is useless if one of them has been evicted.
-    incomplete_keys = yield from _find_incomplete(api, stored)
-    for key in incomplete_keys:
-        del stored[key]
     return stored
 
 
@@ -165,15 +169,20 @@ class Variants:
             return  # The answer is known already.
         self._has_tried_detection = True
 
-        sampled_calls = _sample_evenly(missed_calls)
-        first_keys = self._api.space.encode_keys([call.key for call in sampled_calls])
-        other_keys = [key for first_key in first_keys for key in variant_keys(first_key)[1:]]
+        has_later_variant = yield from self._has_later_variant(_sample_evenly(missed_calls))
+        if has_later_variant:
+            scheme.searches_all_variants = True
 
-        with suppress(TierclusterError):
-            peek = PeekOp(other_keys)
+    def _has_later_variant(self, calls: Sequence[Call]) -> Procedure[bool]:
+        """Return whether any of these calls has more than its first variant; False on an error."""
+        first_keys = self._api.space.encode_keys([call.key for call in calls])
+        later_keys = [key for first_key in first_keys for key in variant_keys(first_key)[1:]]
+        try:
+            peek = PeekOp(later_keys)
             yield peek
-            if any(peek.versions):  # an absent key has version 0
-                scheme.searches_all_variants = True
+        except TierclusterError:
+            return False
+        return any(peek.versions)  # an absent key has version 0
 
     def choose(
         self, calls: Sequence[Call], *, force_search: bool = False
@@ -186,16 +195,17 @@ class Variants:
         """
         should_search = force_search or self._scheme.searches_all_variants
         if not (should_search and self._scheme.has_variants):
-            return [Choice(call) for call in calls]
+            return _keep_current_keys(calls)
 
         choices: list[Choice] = []
         for start in range(0, len(calls), MAX_CALLS_PER_READ):
-            chunk = calls[start : start + MAX_CALLS_PER_READ]
-            chunk_choices = yield from self._api.errors.or_recompute(self._read_and_choose(chunk))
-            if chunk_choices is None:  # the read has failed
-                chunk_choices = [Choice(call) for call in chunk]
-            choices += chunk_choices
+            choices += yield from self._try_to_choose(calls[start : start + MAX_CALLS_PER_READ])
         return choices
+
+    def _try_to_choose(self, calls: Sequence[Call]) -> Procedure[list[Choice]]:
+        """Choose a variant for each call, or keep the current keys if the read fails."""
+        choices = yield from self._api.errors.or_recompute(self._read_and_choose(calls))
+        return _keep_current_keys(calls) if choices is None else choices
 
     def _read_and_choose(self, calls: Sequence[Call]) -> Procedure[list[Choice]]:
         """Read the stored variants of all these calls together, and choose one for each call."""
@@ -238,14 +248,17 @@ class Variants:
         if decode_errors:
             self._warn_unreadable(decode_errors[0])
 
-        # Choose a variant for that result, which may mean overwriting an older one.
         oldest_first = {number: stored[number] for number in reversed(newest_first)}
         our_checkout = self._scheme.input_checker.location_hash()
-        new_number = _variant_for_new_result(oldest_first, our_checkout)
-        return Choice(self._scheme.in_variant(call, new_number))
+        number_for_new_result = _variant_for_new_result(oldest_first, our_checkout)
+        return Choice(self._scheme.in_variant(call, number_for_new_result))
 
     def _warn_unreadable(self, error: SerializationError) -> None:
         self._api.swallowed.note(error, "treated as a miss", self._function_name)
+
+
+def _keep_current_keys(calls: Sequence[Call]) -> list[Choice]:
+    return [Choice(call) for call in calls]
 
 
 def _sample_evenly(calls: Sequence[Call]) -> Sequence[Call]:

@@ -87,19 +87,23 @@ class CallTags(NamedTuple):
         """
         ids = self._ids_of(calls)
         try:
-            for start in range(0, len(ids), _MAX_IDS_PER_DELETE):
-                yield from api.tags.invalidate_ids(ids[start : start + _MAX_IDS_PER_DELETE])
-
-            # The tag for "any call" must come last. A report that has used many prices swaps their
-            # tags for this one: it reads this tag, and then checks the tags of the single calls. If
-            # we invalidated this tag first:
-            # 1. We invalidate "any call".
-            # 2. The report reads the new token of "any call", and finds the single tags unchanged.
-            # 3. We invalidate the single tags, which the report no longer has. It stays valid.
-            yield from api.tags.invalidate_ids([self.any])
+            yield from _invalidate_in_chunks(api, ids)
+            yield from self._invalidate_tag_for_any_call(api)
         except TierclusterError as error:
             self._leave_pending(api, error, calls)  # to be retried later
             raise
+
+    def _invalidate_tag_for_any_call(self, api: Api) -> Procedure[None]:
+        """Invalidate the results that have used many calls. Do this after the single calls' tags.
+
+        A report that has used many prices swaps their tags for the tag "any call": it reads that
+        tag, and then checks the tags of the single calls. If we invalidated that tag first:
+
+        1. We invalidate "any call".
+        2. The report reads the new token of "any call", and finds the single tags unchanged.
+        3. We invalidate the single tags, which the report no longer has. It stays valid.
+        """
+        yield from api.tags.invalidate_ids([self.any])
 
     def _ids_of(self, calls: Sequence[Key] | None) -> list[bytes]:
         return [self.whole] if calls is None else [self.of(arguments) for arguments in calls]
@@ -108,3 +112,8 @@ class CallTags(NamedTuple):
         self, api: Api, error: TierclusterError, calls: Sequence[Key] | None
     ) -> None:
         api.unconfirmed.add_pending(error, api.tags.token_keys([*self._ids_of(calls), self.any]))
+
+
+def _invalidate_in_chunks(api: Api, tag_ids: list[bytes]) -> Procedure[None]:
+    for start in range(0, len(tag_ids), _MAX_IDS_PER_DELETE):
+        yield from api.tags.invalidate_ids(tag_ids[start : start + _MAX_IDS_PER_DELETE])

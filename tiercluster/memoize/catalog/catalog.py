@@ -201,16 +201,12 @@ class Catalog:
         """Write the entry for a record's code version, with the eviction priority in ``flags``."""
         write_class = StoreOp if overwrite else OnceStoreOp
         mode = Mode.SET if overwrite else Mode.ADD
-
-        # The entry must outlive every record of its version. A record outlives its result by
-        # ``retention_s``, and more records are stored until this entry is next written.
-        extra_lifetime_s = record.retention_s + REWRITE_INTERVAL_S
         write = write_class(
             mode,
             keys=[self.keys.symbols(record.version)],
             datas=[serialize_entry(entry)],
             flags=_raw_flags_with_priority_of(flags),
-            ttl=extend_ttl(record.ttl_s, by_s=extra_lifetime_s),
+            ttl=_ttl_of_version_entry(record),
         )
         yield from _try_write(write)
 
@@ -274,19 +270,23 @@ class Catalog:
         Each record is replaced by a marker (tombstone), so that `explain` can later give
         "invalidated" as the reason for a miss.
         """
-        # The markers are optional, so list only a limited number of records, for a limited time.
-        records_prefix = self.keys.records_prefix
-        record_keys: list[bytes] = []
-        with suppress(TierclusterError):
-            scan = scans.all_keys(self.catalog_api, records_prefix, MAX_TOMBSTONES)
-            record_keys = yield from with_deadline(self.api.new_deadline(), scan)
-
-        yield from scans.delete_prefix(self.catalog_api, records_prefix, on_keys)
-        other_entries = (UNCACHED_REASON, BYPASS_THRESHOLD, BYPASS_FORBIDDEN, NAME_OWNER)
-        yield DeleteOp([self.keys.entry(name) for name in other_entries])
-
+        record_keys = yield from self._list_records_to_mark()
+        yield from scans.delete_prefix(self.catalog_api, self.keys.records_prefix, on_keys)
+        yield from self._delete_notes_on_earlier_runs()
         yield from _write_tombstones(record_keys)
         self.forget_version()
+
+    def _list_records_to_mark(self) -> Procedure[list[bytes]]:
+        """List the records that get tombstones. Those are optional, so the effort is limited."""
+        try:
+            scan = scans.all_keys(self.catalog_api, self.keys.records_prefix, most=MAX_TOMBSTONES)
+            return (yield from with_deadline(self.api.new_deadline(), scan))
+        except TierclusterError:
+            return []
+
+    def _delete_notes_on_earlier_runs(self) -> Procedure[None]:
+        names = (UNCACHED_REASON, BYPASS_THRESHOLD, BYPASS_FORBIDDEN, NAME_OWNER)
+        yield DeleteOp([self.keys.entry(name) for name in names])
 
     # --- reading ----------------------------------------------------------------------------------
 
@@ -337,23 +337,25 @@ class Catalog:
     ) -> Procedure[list[Record]]:
         """For each result key, read the record of some result with the same code and inputs.
 
-        A key has the form ``arguments:code version:other inputs``, and each part is a hash. This
-        finds a record whose key has the same last two parts, but any arguments. A key is skipped if
-        it has another form, or if there is no such record.
+        A key is skipped if it is a custom key, or if there is no such record.
         """
-        records_prefix = self.keys.records_prefix
         record_keys: list[bytes] = []
         for encoded_key in encoded_keys:
             key = ResultKey.parse(encoded_key)
-            if key is None:
-                continue
-
-            # "*" matches any arguments, and "?" the digit that ends each key (its variant).
-            pattern = b"*:%b:%b?" % (key.version, key.inputs)
-            scan = scans.KeyScan(self.catalog_api, records_prefix, match=pattern, limit=1)
-            while not scan.is_done:
-                record_keys += yield from scan.encoded_keys()
+            if key is not None:
+                record_keys += yield from self._find_record_with_same_inputs(key)
         return (yield from read_records(record_keys))
+
+    def _find_record_with_same_inputs(self, key: ResultKey) -> Procedure[list[bytes]]:
+        """Return the key of at most one record with this code and inputs, but any arguments."""
+        # A key is ``arguments:code version:other inputs``, and then one digit (its variant).
+        pattern = b"*:%b:%b?" % (key.version, key.inputs)
+        scan = scans.KeyScan(self.catalog_api, self.keys.records_prefix, match=pattern, limit=1)
+
+        record_keys: list[bytes] = []
+        while not scan.is_done:
+            record_keys += yield from scan.encoded_keys()
+        return record_keys
 
     def read_symbols(self, version: str) -> Procedure[Digests | None]:
         """Return the hashes that `add_version` has stored for a code version, if any."""
@@ -392,6 +394,15 @@ def _unrecorded_rows_like(record: Record) -> UnrecordedRows:
     )
 
 
+def _ttl_of_version_entry(record: Record) -> float | None:
+    """Return a TTL with which the entry for a code version outlives every record of that version.
+
+    A record outlives its result by ``retention_s``, and more records are stored until the version's
+    entry is next written.
+    """
+    return extend_ttl(record.ttl_s, by_s=record.retention_s + REWRITE_INTERVAL_S)
+
+
 def add_hits(
     keys: CatalogKeys, hits_by_key: Mapping[Key, int], other_hits: int, overhead_s: float
 ) -> Procedure[None]:
@@ -404,22 +415,37 @@ def add_hits(
         overhead_s: The time spent in the cache, which is subtracted from the time saved.
     """
     costs_s = yield from _read_costs(keys, list(hits_by_key))
-
-    # Each hit has saved the time that its result took to compute.
-    hits_with_known_cost = sum(hits_by_key[key] for key in costs_s)
-    known_cost_s = sum(hits_by_key[key] * cost_s for key, cost_s in costs_s.items())
-
-    # Scale that up to all hits, as if those with unknown costs had saved the same on average.
     total_hits = sum(hits_by_key.values()) + other_hits
-    total_cost_s = known_cost_s * total_hits / max(hits_with_known_cost, 1)
-    saved_us = round((total_cost_s - overhead_s) * 1e6)
+    avoided_s = _estimate_avoided_time_s(hits_by_key, costs_s, total_hits)
+    saved_us = round((avoided_s - overhead_s) * 1e6)
 
     yield _increment(keys.entry(HIT_COUNT), total_hits)
     yield _increment(keys.entry(TIME_SAVED), saved_us)
 
 
+def _estimate_avoided_time_s(
+    hits_by_key: Mapping[Key, int], costs_s: Mapping[Key, float], total_hits: int
+) -> float:
+    """Estimate how long it would have taken to compute the results of all hits.
+
+    A hit whose cost is unknown is assumed to have the average cost of the others.
+    """
+    hits_with_known_cost = sum(hits_by_key[key] for key in costs_s)
+    known_cost_s = sum(hits_by_key[key] * cost_s for key, cost_s in costs_s.items())
+    return known_cost_s * total_hits / max(hits_with_known_cost, 1)
+
+
 def _read_costs(keys: CatalogKeys, result_keys: Sequence[Key]) -> Procedure[dict[Key, float]]:
     """Return the seconds that these results took to compute, as far as that is known."""
+    costs_s = yield from _read_costs_from_records(keys, result_keys)
+    if result_keys and not costs_s:  # A batched function stores most results without records.
+        return (yield from _read_costs_from_headers(keys, result_keys))
+    return costs_s
+
+
+def _read_costs_from_records(
+    keys: CatalogKeys, result_keys: Sequence[Key]
+) -> Procedure[dict[Key, float]]:
     record_keys = [keys.record(result_key) for result_key in result_keys]
     records = yield from read_entries(record_keys, parse_record)
 
@@ -428,10 +454,6 @@ def _read_costs(keys: CatalogKeys, result_keys: Sequence[Key]) -> Procedure[dict
         record = records[record_key]
         if record is not None:
             costs_s[result_key] = record.cost_s
-
-    # A batched function stores most results without records.
-    if result_keys and not costs_s:
-        return (yield from _read_costs_from_headers(keys, result_keys))
     return costs_s
 
 

@@ -41,21 +41,33 @@ def clear_results(catalog: Catalog, on_keys: OnKeys = ignore_keys) -> Procedure[
         Unavailable: The function may have custom keys, and an outage hides some entries.
     """
     count = yield from _clear_custom_keys(catalog, on_keys)
+    count += yield from _clear_default_keys(catalog, on_keys)
+    yield from _invalidate_results_of_callers(catalog)
+    yield from _disown_results_under_former_names(catalog)
+    yield from catalog.clear(on_keys)
+    return count
+
+
+def _clear_default_keys(catalog: Catalog, on_keys: OnKeys) -> Procedure[int]:
+    """Delete a function's results that were stored without ``key=``, and return their number."""
     default_key_prefix = catalog.result_prefix + "{"  # the hash of the arguments follows
-    count += yield from scans.delete_prefix(catalog.api, default_key_prefix, on_keys)
+    return scans.delete_prefix(catalog.api, default_key_prefix, on_keys)
 
-    # The cached functions that have called this one have results that depend on the deleted ones.
-    yield from CallTags.of_function(catalog.result_prefix).invalidate(catalog.api, calls=None)
 
-    # If a script's project was renamed, results may remain under the old name, which we do not
-    # know. Each copy of the script has a token in the catalog, and uses its old results only while
-    # that token exists. So delete the tokens; see `calls.former_names`.
+def _invalidate_results_of_callers(catalog: Catalog) -> Procedure[None]:
+    """Invalidate the results that other cached functions have computed by calling this one."""
+    return CallTags.of_function(catalog.result_prefix).invalidate(catalog.api, calls=None)
+
+
+def _disown_results_under_former_names(catalog: Catalog) -> Procedure[None]:
+    """Keep a script from using the results that it stored before its project was renamed.
+
+    We do not know the old name. But each copy of the script uses its old results only while its
+    token is in the catalog, so this deletes the tokens; see `calls.former_names`.
+    """
     is_in_script = "@" in catalog.result_prefix  # as in "function@location:"
     if is_in_script:
         yield from scans.delete_selected(catalog.catalog_api, catalog.copy_tokens_prefix)
-
-    yield from catalog.clear(on_keys)
-    return count
 
 
 class _KeyKinds:
@@ -94,16 +106,8 @@ def _clear_custom_keys(catalog: Catalog, on_keys: OnKeys) -> Procedure[int]:
     Such custom keys have no common prefix, and the function's code is not available here. But each
     result has a record in the catalog, which tells its key. So this scans those records.
     """
-    deleted_count = 0
     key_kinds = _KeyKinds()
-
-    # A key function can return any key, so its results are deleted one by one during the scan.
-    scan = scans.KeyScan(catalog.catalog_api, catalog.keys.records_prefix, match=None, limit=None)
-    while not scan.is_done:
-        page = yield from scan.encoded_keys()
-        records = yield from _read_possibly_custom_records(page, key_kinds.default_key_versions)
-        key_kinds.add(records)
-        deleted_count += yield from _delete_results_of_key_function(catalog, records, on_keys)
+    deleted_count = yield from _scan_records_and_delete(catalog, key_kinds, on_keys)
 
     # During an outage, the scan may have missed records, and their results would survive. Default
     # keys are not affected, because the caller deletes them by their common prefix.
@@ -114,6 +118,23 @@ def _clear_custom_keys(catalog: Catalog, on_keys: OnKeys) -> Procedure[int]:
         yield from _invalidate_results_of_key_function(catalog)
     for pattern in key_kinds.template_patterns:
         deleted_count += yield from _delete_results_matching(catalog, pattern, on_keys)
+    return deleted_count
+
+
+def _scan_records_and_delete(
+    catalog: Catalog, key_kinds: _KeyKinds, on_keys: OnKeys
+) -> Procedure[int]:
+    """Fill in ``key_kinds`` from a function's records, and delete the results of a key function.
+
+    Such a function can return any key, so its results are deleted one by one. Return their number.
+    """
+    deleted_count = 0
+    scan = scans.KeyScan(catalog.catalog_api, catalog.keys.records_prefix, match=None, limit=None)
+    while not scan.is_done:
+        page = yield from scan.encoded_keys()
+        records = yield from _read_possibly_custom_records(page, key_kinds.default_key_versions)
+        key_kinds.add(records)
+        deleted_count += yield from _delete_results_of_key_function(catalog, records, on_keys)
     return deleted_count
 
 

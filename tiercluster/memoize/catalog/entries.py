@@ -38,6 +38,7 @@ from .records import (
     FunctionName,
     Label,
     Record,
+    UnrecordedRows,
     parse_entry,
 )
 
@@ -103,13 +104,23 @@ def parse_synthetic_record(encoded_key: bytes, data: bytes | None) -> Record | N
         data: That entry. The result is None if it is invalid, or has no such summary.
     """
     code_version = parse_entry(CodeVersion, data)
-    namespace = scope_of(encoded_key)
-    version = version_of_entry(encoded_key)
-    if code_version is None or code_version.rows is None or namespace is None or version is None:
+    if code_version is None or code_version.rows is None:
         return None
 
-    rows = code_version.rows
-    record = Record(
+    namespace = scope_of(encoded_key)
+    version = version_of_entry(encoded_key)
+    if namespace is None or version is None:
+        return None
+
+    # Anyone may have written the entry, so check that it is under the key of the function it names.
+    record = _record_standing_for(code_version.rows, namespace, version)
+    expected_key = catalog_keys_of(record).symbols(version)
+    return record if encoded_key == expected_key else None
+
+
+def _record_standing_for(rows: UnrecordedRows, namespace: bytes, version: str) -> Record:
+    """Return a record with what the summary of some rows tells, and with its other fields empty."""
+    return Record(
         namespace=namespace,
         function=rows.function,
         key=b"",
@@ -124,9 +135,6 @@ def parse_synthetic_record(encoded_key: bytes, data: bytes | None) -> Record | N
         batch_size=0,
         used_network_without_ttl=rows.used_network_without_ttl,
     )
-
-    # Anyone may have written the entry, so check that it is under the key of the function it names.
-    return record if encoded_key == catalog_keys_of(record).symbols(version) else None
 
 
 def parse_uncached(encoded_key: bytes, data: bytes | None) -> Uncached | None:

@@ -26,12 +26,7 @@ def read_serialized_records(
     A record is the entry that describes a result in listings. It is left out if it is damaged, or
     if a tag of its result has been invalidated.
     """
-
-    def parse_and_keep_data(key: bytes, data: bytes | None) -> tuple[Record, bytes] | None:
-        record = parse_record(key, data)
-        return (record, data) if record and data else None
-
-    entries = yield from read_entries(record_keys, parse_and_keep_data)
+    entries = yield from read_entries(record_keys, _parse_and_keep_data)
     valid_entries = [entry for entry in entries.values() if entry is not None]
 
     invalidated = yield from find_invalidated(api, (record.tokens for record, _ in valid_entries))
@@ -40,6 +35,12 @@ def read_serialized_records(
         for record, data in valid_entries
         if record.tokens not in invalidated
     }
+
+
+def _parse_and_keep_data(key: bytes, data: bytes | None) -> tuple[Record, bytes] | None:
+    """Return a record with the bytes that it was parsed from; None if it is invalid."""
+    record = parse_record(key, data)
+    return (record, data) if record and data else None
 
 
 def attachment_of(record: Record, left_s: float | None) -> Attachment:

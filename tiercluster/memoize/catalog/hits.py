@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -74,15 +74,11 @@ class Hits:
         # than the counts, because `prune` deletes the results of versions that seem unused.
         yield from self._report_versions_in_use(overheads_s.keys(), deadline)
 
-        overhead_by_function = defaultdict["CatalogKeys", float](float)
-        for (function, _version), overhead_s in overheads_s.items():
-            overhead_by_function[function] += overhead_s
-
+        overhead_by_function = _sum_by_function(overheads_s)
         for function, hits_by_key in pending.items():
             other_hits = hits_by_key.pop(_OTHER_KEYS, 0)
             update = add_hits(function, hits_by_key, other_hits, overhead_by_function[function])
-            with suppress(TierclusterError):
-                yield from with_deadline(deadline, update)
+            yield from _try_until(deadline, update)
 
     def _report_versions_in_use(
         self, versions: Iterable[_FunctionVersion], deadline: float
@@ -91,12 +87,30 @@ class Hits:
         from .catalog import record_last_uses  # noqa: PLC0415
 
         # Each namespace gets its own write, because the client's rights may differ between them.
-        keys_by_namespace = defaultdict[bytes, list[bytes]](list)
-        for function, version in versions:
-            if version:  # a function with a custom key has no version
-                keys_by_namespace[function.namespace].append(function.last_use(version))
+        for keys in _last_use_keys_by_namespace(versions).values():
+            yield from _try_until(deadline, record_last_uses(keys, persist=self._persists_uses))
 
-        for keys in keys_by_namespace.values():
-            write = record_last_uses(keys, persist=self._persists_uses)
-            with suppress(TierclusterError):
-                yield from with_deadline(deadline, write)
+
+def _sum_by_function(
+    overheads_s: Mapping[_FunctionVersion, float],
+) -> defaultdict[CatalogKeys, float]:
+    """Add up the times of all code versions of each function."""
+    totals_s = defaultdict["CatalogKeys", float](float)
+    for (function, _version), overhead_s in overheads_s.items():
+        totals_s[function] += overhead_s
+    return totals_s
+
+
+def _last_use_keys_by_namespace(versions: Iterable[_FunctionVersion]) -> dict[bytes, list[bytes]]:
+    """Return the keys of the entries that tell when these code versions were last used."""
+    keys_by_namespace = defaultdict[bytes, list[bytes]](list)
+    for function, version in versions:
+        if version:  # a function with a custom key has no version
+            keys_by_namespace[function.namespace].append(function.last_use(version))
+    return keys_by_namespace
+
+
+def _try_until(deadline: float, write: Procedure[None]) -> Procedure[None]:
+    """Make a write, and ignore it if the cluster fails or the deadline passes."""
+    with suppress(TierclusterError):
+        yield from with_deadline(deadline, write)

@@ -143,17 +143,18 @@ class ListedFunction:
 
         keys_by_version = self._group_record_keys_by_version(catalog_keys)
         self._seen_versions.update(keys_by_version)
+
         yield from self._read_one_record_per_version(keys_by_version)
-
-        # A batched function may have results, but no records.
         yield from self._find_versions_without_records(catalog_keys)
+        yield from self._read_records_until_named(catalog_keys)
+        return keys_by_version
 
-        # The name is still unknown if those records were deleted or damaged. Then try the others.
+    def _read_records_until_named(self, catalog_keys: Sequence[bytes]) -> Procedure[None]:
+        """Keep reading for the function's name, if the records so far were deleted or damaged."""
         for batch in in_batches(catalog_keys):
             if self.name:
-                break
+                return
             yield from self._read_records(batch)  # sets `name` if one of them is valid
-        return keys_by_version
 
     def _read_one_record_per_version(
         self, keys_by_version: Mapping[str, Sequence[bytes]]
@@ -180,25 +181,32 @@ class ListedFunction:
     def count_results(self, catalog_keys: Sequence[bytes]) -> Procedure[None]:
         """Add the number and size of the results behind these catalog keys to the totals.
 
-        A record outlives its result, so this has to check which results still exist. The cheapest
-        way to do that depends on how each version of the function was decorated.
+        A record outlives its result, so this has to check which results still exist.
         """
         keys_by_version = yield from self.identify(catalog_keys)
-
         for version, record_keys in keys_by_version.items():
-            for batch in in_batches(record_keys):
-                # These tests are inside the loop because reading a batch of records may be what
-                # first shows that the version is batched, or has default keys.
-                if version in self._batched_versions:
-                    break  # Most of its results have no record, so `count_rows` counts them.
-                if version in self._default_key_versions:
-                    # A result's key follows from its record's key, so the record is not read.
-                    yield from self._count_default_key_results(version, batch)
-                else:
-                    # With ``key=``, only the record's content tells the key of its result.
-                    records = yield from self._read_records(batch)
-                    stored_records = yield from filter_stored(self.api, records)
-                    self._add_to_totals(stored_records)
+            yield from self._count_results_of_version(version, record_keys)
+
+    def _count_results_of_version(
+        self, version: str, record_keys: Sequence[bytes]
+    ) -> Procedure[None]:
+        """Count one code version's results, in the cheapest way for how it was decorated.
+
+        That is decided for each batch, since reading records may be what first reveals it.
+        """
+        for batch in in_batches(record_keys):
+            if version in self._batched_versions:
+                return  # Most of its results have no record, so `count_rows` counts them.
+            if version in self._default_key_versions:
+                yield from self._count_default_key_results(version, batch)
+            else:
+                yield from self._count_custom_key_results(batch)
+
+    def _count_custom_key_results(self, record_keys: Sequence[bytes]) -> Procedure[None]:
+        """Count the results of a function with ``key=``, whose keys only their records tell."""
+        records = yield from self._read_records(record_keys)
+        stored_records = yield from filter_stored(self.api, records)
+        self._add_to_totals(stored_records)
 
     def count_rows(self, max_keys: int | None = None) -> Procedure[None]:
         """Count the results (rows) of a batched function by their keys, as most have no record.
@@ -214,62 +222,70 @@ class ListedFunction:
         while not scan.is_done:
             page = yield from scan.encoded_keys()
             scanned_count += len(page)
-
-            for row in (yield from peek_stored_results(self.api, page)):
-                version = code_version_in(row.encoded_key)
-                if version in self._batched_versions and not row.is_invalidated:
-                    self._result_count += 1
-                    self._bytes_by_version[version] += row.size_bytes or self.typical_bytes
-                    self._saved_bytes += row.saved_bytes
+            yield from self._add_rows_to_totals(page)
 
         self.has_uncounted_rows = scanned_count == max_keys  # the scan has stopped at its limit
+
+    def _add_rows_to_totals(self, result_keys: Sequence[bytes]) -> Procedure[None]:
+        """Count the valid results under these keys that a batched version has stored."""
+        rows = yield from peek_stored_results(self.api, result_keys)
+        for row in rows:
+            version = code_version_in(row.encoded_key)
+            if version in self._batched_versions and not row.is_invalidated:
+                self._result_count += 1
+                self._bytes_by_version[version] += row.size_bytes or self.typical_bytes
+                self._saved_bytes += row.saved_bytes
 
     def find_newest_records(
         self, catalog_keys: Sequence[bytes], versions: Collection[str]
     ) -> Procedure[None]:
         """Find and remember the record of the newest result of each of these code versions."""
         for version, record_keys in self._group_record_keys_by_version(catalog_keys).items():
-            if version not in versions:
-                continue
+            if version in versions:
+                yield from self._read_newest_record(version, record_keys)
 
-            # Parsing only the times is much quicker than validating all the records.
-            times = yield from read_entries(record_keys, lambda _, data: unverified_stored_at(data))
-            newest_key = max(times, key=lambda key: times[key])
-            records = yield from self._read_records([newest_key])
+    def _read_newest_record(self, version: str, record_keys: Sequence[bytes]) -> Procedure[None]:
+        """Read and remember the newest of one code version's records."""
+        # Parsing only the times is much quicker than validating all the records.
+        times = yield from read_entries(record_keys, lambda _, data: unverified_stored_at(data))
+        newest_key = max(times, key=lambda key: times[key])
+        records = yield from self._read_records([newest_key])
 
-            # The times were not validated. If the chosen record turns out to be damaged or
-            # misplaced, fall back to reading all records that have a time.
-            if not records or records[0].version != version:
-                keys_with_time = [key for key in record_keys if times[key] > 0]
-                yield from self._read_records(keys_with_time)  # this remembers the newest
+        is_damaged_or_misplaced = not records or records[0].version != version
+        if is_damaged_or_misplaced:
+            keys_with_time = [key for key in record_keys if times[key] > 0]
+            yield from self._read_records(keys_with_time)  # this remembers the newest
 
     def read_stats(self) -> Procedure[FunctionStats]:
         """Combine the totals that have been counted with the function's stored hit counters."""
         counters = yield from self.catalog.read_hit_counters()
-
-        # The space that older versions of the code take up is shown separately.
-        earlier_versions = self._bytes_by_version.keys() - self.current_versions
-
-        newest_version = self.newest_version
-        newest = None if newest_version is None else self._newest_records[newest_version]
-
-        # ``newest`` is None if the function has run uncached since it last stored a result.
-        uncached_reason = ""
-        if self._last_uncached_call and newest is None:
-            uncached_reason = self._last_uncached_call.why
-
+        total_bytes = self._bytes_by_version.total()
         return FunctionStats(
             namespace=self.namespace,
             name=self.name,
             results=self._result_count,
-            size_bytes=self._bytes_by_version.total(),
-            earlier_bytes=sum(self._bytes_by_version[version] for version in earlier_versions),
+            size_bytes=total_bytes,
+            earlier_bytes=self._bytes_of_earlier_versions(),
             hits=counters.hits,
             saved_s=counters.saved_s,
-            uncached=uncached_reason,
-            used_network_without_ttl=newest is not None and newest.used_network_without_ttl,
-            compressed_bytes=compressed_size(self._bytes_by_version.total(), self._saved_bytes),
+            uncached=self._why_running_uncached(),
+            used_network_without_ttl=self._newest_result_used_network_without_ttl(),
+            compressed_bytes=compressed_size(total_bytes, self._saved_bytes),
         )
+
+    def _bytes_of_earlier_versions(self) -> int:
+        earlier_versions = self._bytes_by_version.keys() - self.current_versions
+        return sum(self._bytes_by_version[version] for version in earlier_versions)
+
+    def _why_running_uncached(self) -> str:
+        """Return why a call last ran without the cache; "" if none has since the newest result."""
+        if self._last_uncached_call and self.newest_version is None:
+            return self._last_uncached_call.why
+        return ""
+
+    def _newest_result_used_network_without_ttl(self) -> bool:
+        version = self.newest_version
+        return version is not None and self._newest_records[version].used_network_without_ttl
 
     def _group_record_keys_by_version(self, sorted_keys: Sequence[bytes]) -> dict[str, list[bytes]]:
         """Select the keys of records, and group them by the code version that they contain."""
@@ -393,22 +409,17 @@ class Listing:
     def names(self) -> Procedure[list[ListedFunction]]:
         """Return the functions with only their names known, skipping most of their records."""
         key_counts = Counter[bytes]()
-        scan = scans.KeyScan(self._catalog_api, self._scan_prefix, match=None, limit=None)
+        scan = self._begin_scan()
         while not scan.is_done:
-            page = yield from scan.encoded_keys()
-            self._on_keys(len(page))
-
+            page = yield from self._read_page(scan)
             for function, catalog_keys in self._group_by_function(page):
                 if not function.name:
                     yield from function.identify(catalog_keys)
 
-                # Once a function's name is known, its other entries are of no interest. A scan can
-                # skip only a few prefixes, so save that for the functions with many entries.
                 key_counts[function.catalog_prefix] += len(catalog_keys)
-                if function.name and key_counts[function.catalog_prefix] >= MIN_SKIPPED_KEYS:
+                if _is_worth_skipping(function, key_counts[function.catalog_prefix]):
                     scan.skip(function.catalog_prefix)
-
-        return [function for function in self._functions.values() if function.name]
+        return self._named_functions()
 
     def functions(
         self, visit: Visitor = ListedFunction.identify
@@ -418,18 +429,30 @@ class Listing:
         A function with many keys is visited several times. One whose name is in no valid entry is
         left out of the returned list.
         """
-        scan = scans.KeyScan(self._catalog_api, self._scan_prefix, match=None, limit=None)
+        scan = self._begin_scan()
         while not scan.is_done:
-            # A scan mixes the keys of all functions, so collect many before sorting them out.
-            buffered_keys: list[bytes] = []
-            while not scan.is_done and len(buffered_keys) < MAX_BUFFERED_KEYS:
-                page = yield from scan.encoded_keys()
-                buffered_keys += page
-                self._on_keys(len(page))
-
-            for function, catalog_keys in self._group_by_function(buffered_keys):
+            keys = yield from self._read_many_pages(scan)
+            for function, catalog_keys in self._group_by_function(keys):
                 yield from visit(function, catalog_keys)
+        return self._named_functions()
 
+    def _begin_scan(self) -> scans.KeyScan:
+        return scans.KeyScan(self._catalog_api, self._scan_prefix, match=None, limit=None)
+
+    def _read_page(self, scan: scans.KeyScan) -> Procedure[Sequence[bytes]]:
+        """Return the next keys of a scan, and report the progress."""
+        page = yield from scan.encoded_keys()
+        self._on_keys(len(page))
+        return page
+
+    def _read_many_pages(self, scan: scans.KeyScan) -> Procedure[list[bytes]]:
+        """Collect many keys before they are grouped, as a scan mixes the keys of all functions."""
+        keys: list[bytes] = []
+        while not scan.is_done and len(keys) < MAX_BUFFERED_KEYS:
+            keys += yield from self._read_page(scan)
+        return keys
+
+    def _named_functions(self) -> list[ListedFunction]:
         return [function for function in self._functions.values() if function.name]
 
     def find_current_versions(self, functions: Collection[ListedFunction]) -> Procedure[None]:
@@ -470,26 +493,13 @@ class Listing:
         estimate_deadline = monotonic() + self._api.options.timeout / 2
         keys = yield from scans.all_keys(self._catalog_api, self._scan_prefix, max_keys)
         keys_by_function = dict(self._group_by_function(keys))
-
-        all_stats = []
-        unfinished = set(keys_by_function)  # what is still here at the end was left out
-        with suppress(DeadlineExceeded):
-            sizes = yield from _estimate_sizes(keys_by_function, estimate_deadline)
-
-            # A function that still has no name has no valid entries, so there is nothing to list.
-            unfinished -= {function for function in sizes if not function.name}
-            listable = [function for function in sizes if function.name]
-
-            listable.sort(key=lambda function: sizes[function], reverse=True)
-            for function in listable[:MAX_LISTED_FUNCTIONS]:
-                stats = yield from _compute_stats(function, keys_by_function[function], max_keys)
-                if not function.is_empty:
-                    all_stats.append(stats)
-                unfinished.remove(function)
+        all_stats, left_out = yield from _compute_stats_of_largest(
+            keys_by_function, estimate_deadline, max_rows=max_keys
+        )
 
         has_unread_keys = len(keys) == max_keys
         has_uncounted_rows = any(function.has_uncounted_rows for function in keys_by_function)
-        is_partial = has_unread_keys or has_uncounted_rows or bool(unfinished)
+        is_partial = has_unread_keys or has_uncounted_rows or bool(left_out)
         return _largest_first(all_stats), is_partial
 
     def _find_newest_records(self, versions: Mapping[ListedFunction, set[str]]) -> Procedure[None]:
@@ -521,22 +531,61 @@ class Listing:
             index += len(function_keys)
 
 
+def _is_worth_skipping(function: ListedFunction, key_count: int) -> bool:
+    """Return whether a scan for names should skip the remaining keys of this function.
+
+    A scan can skip only a few prefixes, so that is saved for the functions with many entries.
+    """
+    return bool(function.name) and key_count >= MIN_SKIPPED_KEYS
+
+
+def _compute_stats_of_largest(
+    keys_by_function: _KeysByFunction, estimate_deadline: float, *, max_rows: int
+) -> Procedure[tuple[list[FunctionStats], set[ListedFunction]]]:
+    """Return the statistics of the largest functions, and the functions that had to be left out."""
+    all_stats = []
+    left_out = set(keys_by_function)
+    with suppress(DeadlineExceeded):
+        sizes = yield from _estimate_sizes(keys_by_function, estimate_deadline)
+
+        # A function that still has no name has no valid entries, so there is nothing to list.
+        left_out -= {function for function in sizes if not function.name}
+
+        for function in _select_largest_named(sizes):
+            stats = yield from _compute_stats(function, keys_by_function[function], max_rows)
+            if not function.is_empty:
+                all_stats.append(stats)
+            left_out.remove(function)
+    return all_stats, left_out
+
+
+def _select_largest_named(sizes: Mapping[ListedFunction, int]) -> list[ListedFunction]:
+    named = [function for function in sizes if function.name]
+    named.sort(key=lambda function: sizes[function], reverse=True)
+    return named[:MAX_LISTED_FUNCTIONS]
+
+
 def _estimate_sizes(
     keys_by_function: _KeysByFunction, deadline: float
 ) -> Procedure[dict[ListedFunction, int]]:
     """Estimate how many bytes each function stores, for as many functions as time allows."""
-    # Begin with the functions that have the most entries, in case time runs out.
-    functions = list(keys_by_function)
-    functions.sort(key=lambda function: len(keys_by_function[function]), reverse=True)
+    most_entries_first = sorted(
+        keys_by_function, key=lambda function: len(keys_by_function[function]), reverse=True
+    )
 
     sizes = {}
-    for function in functions:
+    for function in most_entries_first:
         if monotonic() > deadline:
             break
-        keys_by_version = yield from function.identify(keys_by_function[function])
-        record_count = sum(len(keys) for keys in keys_by_version.values())
-        sizes[function] = record_count * function.typical_bytes
+        sizes[function] = yield from _estimate_size(function, keys_by_function[function])
     return sizes
+
+
+def _estimate_size(function: ListedFunction, keys: Sequence[bytes]) -> Procedure[int]:
+    """Estimate how many bytes a function stores, from the number of its records."""
+    keys_by_version = yield from function.identify(keys)
+    record_count = sum(len(record_keys) for record_keys in keys_by_version.values())
+    return record_count * function.typical_bytes
 
 
 def _compute_stats(
