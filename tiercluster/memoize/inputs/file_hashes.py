@@ -122,7 +122,7 @@ def make_mapped_writes_visible(files: Mapping[str, os.stat_result]) -> None:
     questions = [
         (_path_for_helper(path, status), stamp_of(status), wants_hash)
         for path, status in files.items()
-        if unix_time() - status.st_ctime < UNSAVED_S
+        if _may_have_unflushed_pages(status)
     ]
     if not questions:
         return
@@ -131,6 +131,10 @@ def make_mapped_writes_visible(files: Mapping[str, os.stat_result]) -> None:
         _ask_any_hasher(questions)
     except (OSError, EOFError) as error:
         raise _helper_failure(files, error) from error
+
+
+def _may_have_unflushed_pages(status: os.stat_result) -> bool:
+    return unix_time() - status.st_ctime < UNSAVED_S
 
 
 def _look_up_in_shared_table(stamps: Mapping[str, Stamp]) -> dict[str, bytes]:
@@ -180,12 +184,9 @@ def _hash_in_helper(
             case int(error_number):
                 # The file exists, but cannot be read. The error takes the place of its hash.
                 digests[path] = b"error %d" % error_number
-            case (device, inode, digest):
-                is_same_file = device == status.st_dev and inode == status.st_ino
-                if not is_same_file:
-                    _raise_if_replaced(path)
-                    continue
-
+            case (device, inode, _) if (device, inode) != (status.st_dev, status.st_ino):
+                _raise_if_replaced(path)  # The helper has found a different file at this path.
+            case (_, _, digest):
                 digests[path] = digest
                 if path in reliable_stamps:
                     _digests.put(reliable_stamps[path], digest)

@@ -18,9 +18,10 @@ See docs/design/inputs.md#which-files-count.
 from __future__ import annotations
 
 import stat
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cache, cached_property
 from glob import has_magic
+from os import stat_result
 from types import FunctionType, ModuleType, NoneType
 from typing import Any, Final, NamedTuple
 
@@ -99,6 +100,34 @@ def _is_identified_by_stamp(name: str) -> bool:
     if status is None or files.is_from_future(status):  # see `FileChanges.has_unknown_age`
         return False
     return file_hashes.has_reliable_stamp(name, status)
+
+
+def _may_refer_to_files(path: str, *, is_explicitly_named: bool) -> bool:
+    """Return whether a file may list other files, judging by its suffix.
+
+    A table such as ``manifest.csv`` may do so. But a table that was only found through a folder or
+    a glob is presumably one part of a data set.
+    """
+    may_be_manifest = path.endswith(TABLE_SUFFIXES) and is_explicitly_named
+    return path.endswith(REFERRING_SUFFIXES) or may_be_manifest
+
+
+def _file_input(name: str, group: Listing | None, avoid_hashing: bool) -> FileInput:
+    """Describe a file that is checked by its hash, or else by its inode, size and times (stamp)."""
+    kind = Kind.STAMP if avoid_hashing and _is_identified_by_stamp(name) else Kind.FILE
+    return FileInput(name, kind, group=group)
+
+
+def _are_too_large_to_hash(names: Iterable[str]) -> bool:
+    statuses = [files.status_of(name) for name in names]
+    total_bytes = sum(status.st_size for status in statuses if status)
+    return total_bytes > MAX_HASHED_BYTES
+
+
+def _existing_paths_in(value: Any) -> list[str]:
+    """Return the strings in a value that name existing local files or folders."""
+    names = file_names_in(strings_in(value))
+    return [name for name in names if not is_remote(name) and os_path.exists(name)]
 
 
 class FileRules:
@@ -200,20 +229,23 @@ class FileRules:
         For example, GDAL reads a ``.vrt`` file natively, and then the images that it lists. The
         result maps each absolute path to the name that the function used for it.
         """
+        explicitly_named = {*self._files_in_key, *map(self._path_of, self.named)}
+        return {
+            path: name
+            for path, name in self._input_file_names().items()
+            if _may_refer_to_files(path, is_explicitly_named=path in explicitly_named)
+            and self._is_unopened_file(path)
+        }
+
+    def _input_file_names(self) -> dict[str, str]:
+        """Return the names of the files whose contents are in the key or are inputs, by path."""
         inputs = {
             path: file.name for path, file in self.files.items() if file.kind in _CONTENT_KINDS
         }
-        explicitly_named = {*self._files_in_key, *map(self._path_of, self.named)}
+        return self._files_in_key | inputs
 
-        name_by_path = {}
-        for path, name in (self._files_in_key | inputs).items():
-            # A table such as ``manifest.csv`` may list other files. But a table that was only found
-            # through a folder or a glob is presumably one part of a data set.
-            may_be_manifest = path.endswith(TABLE_SUFFIXES) and path in explicitly_named
-            may_refer_to_files = path.endswith(REFERRING_SUFFIXES) or may_be_manifest
-            if may_refer_to_files and path not in self.changes.read and os_path.isfile(path):
-                name_by_path[path] = name
-        return name_by_path
+    def _is_unopened_file(self, path: str) -> bool:
+        return path not in self.changes.read and os_path.isfile(path)
 
     def add_indirectly_named(self, words: Sequence[str], *, are_all_read: bool = False) -> None:
         """Make the result depend on the files, folders and globs that another input file names.
@@ -223,17 +255,10 @@ class FileRules:
 
         Args:
             words: The words in that other file which may be paths.
-            are_all_read: Whether to assume that all of those paths were read. Otherwise, if the
-                words are ``img/1.jpg`` and ``img/2.jpg`` and the function has opened only the
-                first, the second is skipped.
+            are_all_read: Whether to assume that all of those paths were read, even if the function
+                has opened only some of them.
         """
-        named_paths = set(map(self._path_of, words))
-
-        @cache
-        def has_picked_among_words(folder_path: str, file_type: str) -> bool:
-            """Return whether the function picked one of the words' files of a type in a folder."""
-            picked_files = self._choices.chosen_in(folder_path).get(file_type, ())
-            return not named_paths.isdisjoint(map(self._path_of, picked_files))
+        is_passed_over = self._make_passed_over_test(words)
 
         file_names = []
         for word in words:
@@ -242,16 +267,33 @@ class FileRules:
                 continue
             if not self._may_be_unseen_input(word):
                 continue
-
-            folder_path = os_path.dirname(self._path_of(word))
-            if not are_all_read and has_picked_among_words(folder_path, file_type_of(word)):
-                continue  # The function preferred a similar file to this one.
+            if not are_all_read and is_passed_over(word):
+                continue
 
             if os_path.isdir(word):
                 self._add_folder(os_path.normpath(word))
             else:
                 file_names.append(os_path.normpath(word))
         self._add_possibly_read_files(file_names)
+
+    def _make_passed_over_test(self, names: Iterable[str]) -> Callable[[str], bool]:
+        """Return a function that tells whether the run preferred a similar file among the names.
+
+        If the names are ``img/1.jpg`` and ``img/2.jpg``, and the run has opened only the first,
+        then the second was passed over. Files are similar if they have the same folder and type.
+        """
+        paths = set(map(self._path_of, names))
+
+        @cache
+        def has_picked_one(folder_path: str, file_type: str) -> bool:
+            picked_files = self._choices.chosen_in(folder_path).get(file_type, ())
+            return not paths.isdisjoint(map(self._path_of, picked_files))
+
+        def is_passed_over(name: str) -> bool:
+            folder_path = os_path.dirname(self._path_of(name))
+            return has_picked_one(folder_path, file_type_of(name))
+
+        return is_passed_over
 
     def _add_glob_from_file(self, word: str) -> None:
         """Treat a word with a ``*`` in an input file as a glob, if it matches a plausible input."""
@@ -266,21 +308,26 @@ class FileRules:
 
         A path that the run is known to have opened or written is left to the other rules.
         """
-        if not (os_path.exists(name) and is_specific_path(name)):
+        if not os_path.exists(name) or not is_specific_path(name):
             return False
+
         path = self._path_of(name)
-        if not self._may_be_input(path) or self._is_software(path):
+        if not self._may_be_input(path):
             return False
+        if self._is_software(path) or self._is_spelled_as_system_path(name):
+            return False
+        return not self._choices.is_opened(name) and not self._was_written(path)
 
-        # Text often mentions system paths such as ``/usr/share``. Test the name before its links
-        # are resolved, since ``/dev/stdout`` may point to an ordinary log file.
-        if files.is_system_path(f"{self._watch.absolute(name)}/"):
-            return False
+    def _is_spelled_as_system_path(self, name: str) -> bool:
+        """Return whether a name is a system path such as ``/usr/share``, as text often mentions.
 
-        if self._choices.is_opened(name):
-            return False
-        was_written = path in self.changes.modified_directories or self.changes.is_output(path)
-        return not was_written
+        Links are not resolved, since ``/dev/stdout`` may point to an ordinary log file.
+        """
+        return files.is_system_path(f"{self._watch.absolute(name)}/")
+
+    def _was_written(self, path: str) -> bool:
+        """Return whether the run has written this file, or has written into this directory."""
+        return path in self.changes.modified_directories or self.changes.is_output(path)
 
     @cached_property
     def _choices(self) -> FileChoices:
@@ -298,24 +345,29 @@ class FileRules:
     # --- rule 1: what the run opens or looks for ------------------------------------------------
 
     def _add_opened_files(self) -> None:
-        """Add the data files that Python opened for reading as inputs of the cached result."""
+        """Make the result depend on the data files that Python opened for reading."""
         for path, read in self.changes.read.items():
-            if not self._may_be_input(path):
-                continue
-            if not self._is_input_data(path, read):
-                continue
+            if self._may_be_input(path) and self._is_input_data(path, read):
+                self._add_opened_file(path, read)
 
-            is_requested = self._is_requested_by_user(read.name, read.caller)
-            if is_requested or self._is_in_project(path) or self._is_settings_file(read.name):
-                file = FileInput(read.name)
-            else:
-                # A library has read this on its own, as it does with a downloaded model. A
-                # colleague's machine may lack the file, so a hit also accepts its absence.
-                file = FileInput(read.name, other_valid_states=(ABSENT,))
+    def _add_opened_file(self, path: str, read: FileRead) -> None:
+        if self._may_be_absent_elsewhere(path, read):
+            file = FileInput(read.name, other_valid_states=(ABSENT,))
+        else:
+            file = FileInput(read.name)
 
-            self.files[path] = file
-            if read.is_database:
-                self._add_companions(file)  # such as its write-ahead log
+        self.files[path] = file
+        if read.is_database:
+            self._add_companions(file)  # such as its write-ahead log
+
+    def _may_be_absent_elsewhere(self, path: str, read: FileRead) -> bool:
+        """Return whether the result is also valid on a machine that lacks this file.
+
+        That holds for a file that a library has read on its own, such as a downloaded model.
+        """
+        if self._is_requested_by_user(read.name, read.caller):
+            return False
+        return not self._is_in_project(path) and not self._is_settings_file(read.name)
 
     def _add_new_downloads(self) -> None:
         """Add the files that a library has fetched during the run, and then loaded."""
@@ -334,18 +386,19 @@ class FileRules:
         """
         if read.status is None or not stat.S_ISREG(read.status.st_mode):
             return False
-        if self.changes.is_in_new_directory(path):
+        if self.changes.is_in_new_directory(path) or self._was_temporary(path, read.status):
             return False
-
-        # File times can lag behind the system clock by up to one timer tick, so allow for that.
-        run_start_ns = self._watch.began_ns - TICK_NS
-        was_created_during_run = read.status.st_ctime_ns > run_start_ns
-        if was_created_during_run and not os_path.exists(path):
-            return False  # It was a temporary file, written by native code or another process.
 
         if read.caller is Caller.USER or self._strings.mentions_file(read.name):
             return True
         return self._is_data_read_by_library(path, read)
+
+    def _was_temporary(self, path: str, status: stat_result) -> bool:
+        """Return whether a file was written during the run, as by native code, and is now gone."""
+        # File times can lag behind the system clock by up to one timer tick, so allow for that.
+        run_start_ns = self._watch.began_ns - TICK_NS
+        was_written_during_run = status.st_ctime_ns > run_start_ns
+        return was_written_during_run and not os_path.exists(path)
 
     def _is_data_read_by_library(self, path: str, read: FileRead) -> bool:
         """Return whether a file that a library opened holds data, and not its state or software."""
@@ -446,23 +499,20 @@ class FileRules:
     def _missing_for_native_code(self) -> Iterator[str]:
         """Yield the files that native code or another process may have looked for and not found.
 
-        If such a file appears later, the result may change. We cannot see those lookups, so this
-        guesses from the file names in the code and arguments. The caller skips the files that
-        exist.
+        We cannot see those lookups, so this guesses from the file names in the code and arguments.
+        The caller skips the files that exist.
         """
         yield from self._strings.argument_paths
         yield from self._missing_files_passed_to_programs()
-
-        # A missing file usually makes the function fail. It can have succeeded without the file
-        # only if it tests for files, or catches read errors.
-        identifiers = self._strings.identifiers
-        tests_existence = any(test in identifiers for test in files.EXISTENCE_TESTS)
-        if tests_existence or self._catches_read_errors:
+        if self._can_survive_missing_file():
             yield from self._missing_files_named_in_code()
-
-        # An argument may have been tried as a file's name, and the error caught.
         if self._catches_read_errors:
             yield from self._arguments_that_may_have_failed()
+
+    def _can_survive_missing_file(self) -> bool:
+        """Return whether the code tests for files or catches read errors, instead of failing."""
+        tests_existence = any(test in self._strings.identifiers for test in files.EXISTENCE_TESTS)
+        return tests_existence or self._catches_read_errors
 
     def _missing_files_passed_to_programs(self) -> list[str]:
         command_words = self._watch.command_words
@@ -511,23 +561,27 @@ class FileRules:
 
         Native code, such as Polars, may have read any of them without Python reporting it.
         """
-        # The arguments of a program that the run started may name files, too.
-        command_words = [
-            word
-            for word in sorted(self._watch.command_words)
-            if not (files.is_system_path(word) or is_in_library(word))
-        ]
-
+        command_words = self._command_words_that_may_name_data()
         self._add_files_named_in_full(command_words)
         self._add_files_named_by_patterns(command_words)
         self._add_named_folders(command_words)
         self._add_passed_paths()
-
-        # A larger value, such as a table, may have a whole column of file names.
         if self.may_read_unseen:
-            for value in (*self._strings.argument_values, *self._strings.variable_values):
-                if type(value) not in _TYPES_WITHOUT_MEMBERS:
-                    self._add_files_in_value(value)
+            self._add_files_named_in_containers()
+
+    def _command_words_that_may_name_data(self) -> list[str]:
+        """Return the arguments of the programs that the run started, except paths of software."""
+        return [
+            word
+            for word in sorted(self._watch.command_words)
+            if not files.is_system_path(word) and not is_in_library(word)
+        ]
+
+    def _add_files_named_in_containers(self) -> None:
+        """Add the files named inside arguments and variables, as in a table's column of paths."""
+        for value in (*self._strings.argument_values, *self._strings.variable_values):
+            if type(value) not in _TYPES_WITHOUT_MEMBERS:
+                self._add_files_in_value(value)
 
     def _add_files_named_in_full(self, command_words: Sequence[str]) -> None:
         """Add the files whose complete names, like ``data/sales.csv``, occur in the call."""
@@ -558,22 +612,25 @@ class FileRules:
 
     def _add_named_folders(self, command_words: Iterable[str]) -> None:
         """Make the result depend on the folders that the code, arguments or commands mention."""
-        # Skip a folder that only serves to build longer paths, as in ``DATA / "a.csv"``.
-        folders = [
+        folders_in_call = self._folders_that_may_be_read_whole()
+        folders_in_commands = [
+            word for word in command_words if os_path.isdir(word) and is_specific_path(word)
+        ]
+        for name in folders_in_call + folders_in_commands:
+            self._add_folder(os_path.normpath(name))
+
+        self._add_folders_of_nested_calls()
+
+    def _folders_that_may_be_read_whole(self) -> list[str]:
+        """Return the call's folders, except those that only start a path like ``DATA / name``."""
+        return [
             name
             for name in self._strings.find_folders()
             if not self._passed_paths.can_check_only_used_files(name)
         ]
 
-        # Add the folders on the command line of any program that the function has started.
-        for word in command_words:
-            if os_path.isdir(word) and is_specific_path(word):
-                folders.append(word)
-
-        for name in folders:
-            self._add_folder(os_path.normpath(name))
-
-        # The function may have called other cached functions, which depend on folders too.
+    def _add_folders_of_nested_calls(self) -> None:
+        """Add the folders on which the cached functions that this one has called depend."""
         for name, file_types in sorted(self._watch.folders):
             self._add_check_for_new_files(name, file_types)
 
@@ -583,27 +640,30 @@ class FileRules:
         Native code needs a string, so these are the paths that the function has converted, as in
         ``str(DATA / "a.csv")``.
         """
-        # Take every such path inside a folder that the code or the arguments mention. Of the paths
-        # elsewhere, take only those that look like the user's data.
-        data_elsewhere = [name for name in self._passed_paths.elsewhere if self._may_be_data(name)]
-        names = [*self._passed_paths.in_named_folders, *data_elsewhere]
-
-        existing_files = [name for name in names if os_path.isfile(name)]
-        self._add_possibly_read_files(existing_files)
+        names = self._passed_data_paths()
+        self._add_possibly_read_files([name for name in names if os_path.isfile(name)])
 
         missing_names = []
         for name in names:
             if os_path.isdir(name):
-                # A folder that only serves to build longer paths is not read as a whole.
-                if not self._strings.is_only_a_prefix(name):
-                    self._add_folder(name)
-            elif not os_path.exists(name):
-                has_python_tried_to_read = self._path_of(name) in self.changes.read
-                if not has_python_tried_to_read:
-                    missing_names.append(name)
-
-        # A path that does not exist may still stand for files, for example as a glob.
+                self._add_folder_unless_prefix(name)
+            elif self._is_missing_and_unopened(name):
+                missing_names.append(name)
         self._add_files_behind_missing_paths(missing_names)
+
+    def _passed_data_paths(self) -> list[str]:
+        """Return the passed paths that lie in a folder which the call names, or look like data."""
+        data_elsewhere = [name for name in self._passed_paths.elsewhere if self._may_be_data(name)]
+        return [*self._passed_paths.in_named_folders, *data_elsewhere]
+
+    def _add_folder_unless_prefix(self, name: str) -> None:
+        """Add a folder, unless the code uses it only to build longer paths."""
+        if not self._strings.is_only_a_prefix(name):
+            self._add_folder(name)
+
+    def _is_missing_and_unopened(self, name: str) -> bool:
+        """Return whether a path does not exist, and Python has not tried to read it."""
+        return not os_path.exists(name) and self._path_of(name) not in self.changes.read
 
     def _add_files_behind_missing_paths(self, names: Sequence[str]) -> None:
         """Add the files that a library may have read when it got paths that do not exist.
@@ -631,23 +691,24 @@ class FileRules:
 
         For example, a table may have a column of image paths, which native code may have read.
         """
-        found = self._find_files_in_columns_of(value)
-
-        # ``all_strings`` includes the first few strings of each value. Other rules handle those.
-        handled_strings = self._strings.all_strings
-        new_names = {file.name for file in found if slashed(file.text) not in handled_strings}
-        if len(new_names) >= files.MAX_FILES:
+        names = self._names_missed_by_other_rules(value)
+        if len(names) >= files.MAX_FILES:
             self._watch.is_incomplete = True  # The user will be told that they cannot be checked.
             return
 
         data_names = [
-            name for name in sorted(new_names) if not self._is_software(self._watch.absolute(name))
+            name for name in sorted(names) if not self._is_software(self._watch.absolute(name))
         ]
-
         self._add_possibly_read_files(data_names)
         for name in data_names:
             if os_path.isdir(name) and is_specific_path(name):
                 self._add_folder(name)
+
+    def _names_missed_by_other_rules(self, value: Any) -> set[str]:
+        """Return the paths in a value, apart from its first few, which ``all_strings`` has too."""
+        found = self._find_files_in_columns_of(value)
+        handled_strings = self._strings.all_strings
+        return {file.name for file in found if slashed(file.text) not in handled_strings}
 
     def _find_files_in_columns_of(self, value: Any) -> list[FoundFile]:
         """Return the existing files and folders that a table or another container names.
@@ -680,17 +741,24 @@ class FileRules:
         """
         for listing in self._select_expandable(listings):
             matching_names = listing.names()
+            self._add_check_for_changed_matches(listing, matching_names)
+            self._add_contents_of_matches(listing, matching_names)
 
-            # Make a new or deleted match cause a miss. Skip that for a glob without matches: a
-            # library would have raised an error, so it was unused unless the code catches errors.
-            if matching_names or self._catches_read_errors:
-                self.listings.setdefault(listing, matching_names)
+    def _add_check_for_changed_matches(self, glob: Listing, matching_names: Sequence[str]) -> None:
+        """Make a new or deleted match of a glob cause a miss, if the run may have used the glob.
 
-            # Make an edit of a matching file, or inside a matching folder, cause a miss.
-            paths = listing.paths_of(matching_names)
-            for path in paths:
-                self._add_input_or_output(FileInput(path))
-            self._add_folders_among(paths, listing)
+        A library raises an error for a glob without matches. So such a glob was unused, unless the
+        code catches errors.
+        """
+        if matching_names or self._catches_read_errors:
+            self.listings.setdefault(glob, matching_names)
+
+    def _add_contents_of_matches(self, glob: Listing, matching_names: Sequence[str]) -> None:
+        """Make an edit of a matching file, or inside a matching folder, cause a miss."""
+        paths = glob.paths_of(matching_names)
+        for path in paths:
+            self._add_input_or_output(FileInput(path))
+        self._add_folders_among(paths, glob)
 
     def _add_files_of_fstring(self, listings: Sequence[Listing]) -> None:
         """Make the result depend on the files that an f-string like ``f"{city}.csv"`` may name.
@@ -703,21 +771,31 @@ class FileRules:
         """
         globs = self._select_expandable(listings)
         used_matches_by_glob = {glob: self._choices.used_matches_of(glob) for glob in globs}
-        has_used_any_match = any(used_matches_by_glob.values())
+        if any(used_matches_by_glob.values()):
+            self._add_files_of_used_fstring(used_matches_by_glob)
+        else:
+            self._add_all_files_of_fstring(globs)
 
+    def _add_files_of_used_fstring(
+        self, used_matches_by_glob: Mapping[Listing, Sequence[str]]
+    ) -> None:
+        """Add the files of an f-string, some of whose matches the run is known to have used."""
+        for glob, used_matches in used_matches_by_glob.items():
+            is_only_a_guess = glob.directory == "."  # The working directory is always tried.
+            if used_matches:
+                self._add_used_matches(glob, used_matches)
+            elif not is_only_a_guess:
+                self._add_possible_matches(glob)
+
+    def _add_all_files_of_fstring(self, globs: Sequence[Listing]) -> None:
+        """Add every file that an f-string like ``f"{city}.csv"`` may name, given its globs."""
         # If nothing matches at all, ``city`` may contain a subdirectory, as in "france/paris".
-        if not has_used_any_match and not any(glob.has_matches() for glob in globs):
+        if not any(glob.has_matches() for glob in globs):
             for glob in globs:
                 self._add_nested_matches(glob)
 
-        for glob, used_matches in used_matches_by_glob.items():
-            is_in_working_directory = glob.directory == "."
-            if used_matches:
-                self._add_used_matches(glob, used_matches)
-            elif is_in_working_directory and has_used_any_match:
-                continue  # This directory was only a guess, and the f-string refers to another.
-            else:
-                self._add_possible_matches(glob)
+        for glob in globs:
+            self._add_possible_matches(glob)
 
     def _add_used_matches(self, fstring_glob: Listing, used_matches: Sequence[str]) -> None:
         """Add the matches of an f-string that the run is known to have read or written."""
@@ -783,46 +861,50 @@ class FileRules:
 
         For example, ``DATA / f"{name}.csv"`` refers to a nested file if ``name`` is "2024/sales".
         """
+        if not self._may_name_unseen_nested_files(fstring_glob):
+            return
+
+        directory, file_type = fstring_glob
+        folder = Folder(directory, is_excluded=self._watch.exclusions.excludes_path)
+        if not folder.is_too_large:
+            self._add_files_of_type(folder, fstring_glob)
+        elif file_type in folder.file_types():
+            self.too_large.add(directory)  # The user will be told that it cannot be checked.
+
+    def _may_name_unseen_nested_files(self, fstring_glob: Listing) -> bool:
+        """Return whether an f-string may stand for any file of one type below a data folder."""
         directory, pattern = fstring_glob
         matches_whole_type = pattern == file_type_of(pattern)  # ``*.csv``, but not ``run_*.csv``
         if not matches_whole_type or not is_specific_path(directory):
-            return
+            return False
 
         # If the function has opened ``2024/sales.csv``, it does not depend on the other CSV files.
         chosen_files_by_type = self._choices.chosen_in(self._path_of(directory))
-        if pattern in chosen_files_by_type:
-            return
-
-        folder = Folder(directory, self._watch.exclusions.excludes_path)
-        if not folder.is_too_large:
-            self._add_files_of_type(folder, fstring_glob)
-        elif pattern in folder.file_types():
-            self.too_large.add(directory)  # The user will be told that it cannot be checked.
+        return pattern not in chosen_files_by_type
 
     def _add_folder(self, name: str) -> None:
-        """Make the result depend on the files below a folder that the function may have read.
-
-        If it has picked particular files of one type, such as ``photos/7.jpg``, then the other
-        files of that type are left out.
-        """
+        """Make the result depend on the files below a folder that the function may have read."""
         path = self._path_of(name)
         if path in self.files or not self._may_be_input(path):
             return
         if files.contains_system_folder(f"{path}/"):
             return
 
-        folder = Folder(name, self._watch.exclusions.excludes_path)
+        folder = Folder(name, is_excluded=self._watch.exclusions.excludes_path)
         if folder.is_too_large:
             self.too_large.add(name)
-            return
+        else:
+            self._add_possibly_read_types(name, folder)
 
-        # The files that the function has picked, by type, such as {"*.jpg": ["photos/7.jpg"]}.
-        chosen_by_type = self._choices.chosen_in(path)
+    def _add_possibly_read_types(self, name: str, folder: Folder) -> None:
+        """Add a folder's files, except for the types of which the function picked certain files.
 
-        # Picking a file only to write it does not rule out reading the others of its type.
+        If it has read ``photos/7.jpg``, the other JPEG files are left out.
+        """
+        path = self._path_of(name)
+        chosen_by_type = self._choices.chosen_in(path)  # such as {"*.jpg": ["photos/7.jpg"]}
+
         self._add_siblings_of_outputs(name, folder, chosen_by_type)
-
-        # Add the files of all other types, even those that were deleted during the run.
         self._add_folder_contents(name, folder, skipped_types=chosen_by_type.keys())
         self._add_removed_files(path, chosen_types=chosen_by_type.keys())
 
@@ -850,26 +932,30 @@ class FileRules:
         """
         is_argument = self._strings.is_argument(name) or name in self._watch.command_words
 
-        # Source code counts as data only if the folder was passed to the function or to a program.
         file_types = folder.file_types().difference(skipped_types)
         if not is_argument:
-            file_types -= SOURCE_TYPES
+            file_types -= SOURCE_TYPES  # Source code is data only in a folder that was passed in.
+        input_only_types = self._add_files_of_types(name, folder, file_types)
 
-        # 1. Add the existing files, and note the types of which the function has written none.
-        input_only_types = []
-        for file_type in sorted(file_types):
-            are_all_inputs = self._add_files_of_type(folder, Listing(name, file_type))
-            if are_all_inputs:
-                input_only_types.append(file_type)
-
-        # 2. Make a new file cause a miss, but only for the types that the function does not write.
-        #    Otherwise each call's output would outdate the results of the other calls.
         are_all_files_inputs = not skipped_types and len(input_only_types) == len(file_types)
         if is_argument and are_all_files_inputs:
             # The function may read any file there, even of a type that the folder lacks so far.
             self._add_check_for_new_files(name, ALL_FILE_TYPES)
         elif input_only_types:
             self._add_check_for_new_files(name, input_only_types)
+
+    def _add_files_of_types(self, name: str, folder: Folder, file_types: set[str]) -> list[str]:
+        """Add a folder's files of these types, and return the types that hold only inputs.
+
+        Only a new file of a returned type should cause a miss. Otherwise each call's output would
+        outdate the results of the other calls.
+        """
+        input_only_types = []
+        for file_type in sorted(file_types):
+            are_all_inputs = self._add_files_of_type(folder, Listing(name, file_type))
+            if are_all_inputs:
+                input_only_types.append(file_type)
+        return input_only_types
 
     def _add_removed_files(self, folder_path: str, chosen_types: Collection[str]) -> None:
         """Add the files that vanished from a folder during the run, which may have read them."""
@@ -910,17 +996,15 @@ class FileRules:
             outputs: The files of that type which this call wrote.
         """
         folder_path = self._path_of(group.directory)
-
-        # A file resembles an output if it lies at the same depth below the folder, and matches the
-        # same glob, such as ``plot_*.png``.
-        output_shapes = set()
-        for output in outputs:
-            relative_path = os_path.relpath(self._path_of(output), folder_path)
-            pattern = self._strings.guess_output_pattern(relative_path)
-            output_shapes.add(FileShape(depth=relative_path.count("/"), pattern=pattern))
-
+        output_shapes = {self._shape_of_output(output, folder_path) for output in outputs}
         other_names = folder.names(group.pattern, without=output_shapes)
         self._add_possibly_read_files(group.paths_of(other_names), group=group)
+
+    def _shape_of_output(self, output: str, folder_path: str) -> FileShape:
+        """Describe similar outputs: equally deep in the folder, and named like ``plot_*.png``."""
+        relative_path = os_path.relpath(self._path_of(output), folder_path)
+        pattern = self._strings.guess_output_pattern(relative_path)
+        return FileShape(depth=relative_path.count("/"), pattern=pattern)
 
     def _add_check_for_new_files(self, name: str, file_types: Sequence[str]) -> None:
         """Make the result stale if a folder gains or loses a file of one of these types."""
@@ -966,25 +1050,27 @@ class FileRules:
     def _add_listed_files(self) -> None:
         """Make the result depend on the folders that the function listed, and on their files."""
         for listing, result in self._seen_listings.items():
-            if not self._is_listing_an_input(listing, result):
-                continue
+            if self._is_listing_an_input(listing, result):
+                self._add_listing(listing, result.names)
+                self._add_contents_of_listed(listing, result.names)
 
-            # A file that appears or disappears must cause a miss.
-            self.listings[listing] = result.names
-            if len(result.names) >= files.MAX_FILES:
-                self.too_large.add(listing.directory)
+    def _add_listing(self, listing: Listing, names: Sequence[str]) -> None:
+        """Make a file that appears in a listed folder, or disappears from it, cause a miss."""
+        self.listings[listing] = names
+        if len(names) >= files.MAX_FILES:
+            self.too_large.add(listing.directory)
 
-            # So must an edit of a listed file. But if the function has picked ``a.jpg`` from the
-            # listing, the other images are dropped.
-            names = self._choices.drop_unchosen(listing, listing.paths_of(result.names))
-            self._add_possibly_read_files(names, group=listing)
+    def _add_contents_of_listed(self, listing: Listing, names: Sequence[str]) -> None:
+        """Make an edit of a listed file, or inside a listed subdirectory, cause a miss.
 
-            # Native code may have read the subdirectories. Skip those that the run has listed,
-            # since this loop handles their listings, too.
-            not_listed_by_run = [
-                name for name in names if Listing(name, "*") not in self._seen_listings
-            ]
-            self._add_folders_among(not_listed_by_run, listing)
+        If the function has picked ``a.jpg`` from the listing, the other images are left out.
+        """
+        paths = self._choices.drop_unchosen(listing, listing.paths_of(names))
+        self._add_possibly_read_files(paths, group=listing)
+
+        # A subdirectory that the run has listed, too, is added through its own listing.
+        unlisted_paths = [path for path in paths if Listing(path, "*") not in self._seen_listings]
+        self._add_folders_among(unlisted_paths, listing)
 
     def _is_listing_an_input(self, listing: Listing, result: ListingResult) -> bool:
         """Return whether a new or deleted file in a directory that was listed should cause a miss.
@@ -996,17 +1082,23 @@ class FileRules:
             return False
         if not self._is_requested_by_user(listing.directory, result.caller):
             return False
-
-        # A library lists its output directory only to find the next free name, such as ``run7``.
-        if result.caller is Caller.LIBRARY and path in self.changes.modified_directories:
+        if self._is_search_for_free_name(path, result.caller):
             return False
+        return not self._is_scratch_directory(listing, listed_names=result.names)
 
+    def _is_search_for_free_name(self, path: str, caller: Caller) -> bool:
+        """Return whether a library listed its output directory, to find a name like ``run7``."""
+        return caller is Caller.LIBRARY and path in self.changes.modified_directories
+
+    def _is_scratch_directory(self, listing: Listing, listed_names: Sequence[str]) -> bool:
+        """Return whether the run created a directory, listed it, and then filled or removed it.
+
+        A new directory that is unchanged since the listing may be an inbox that others fill.
+        """
+        path = self._path_of(listing.directory)
         if not self.changes.is_in_new_directory(path):
-            return True
-
-        # The run has created the directory itself. If it has filled or removed the directory since
-        # the listing, that is a work area. Otherwise it may be an inbox that somebody else fills.
-        return os_path.isdir(path) and listing.names() == result.names
+            return False
+        return not os_path.isdir(path) or listing.names() != listed_names
 
     # --- rule 4: what the run writes ------------------------------------------------------------
 
@@ -1019,11 +1111,7 @@ class FileRules:
         if not (self.changes.written or self.changes.may_write_natively):
             return
 
-        returned_names = [
-            name
-            for name in file_names_in(strings_in(result))
-            if not is_remote(name) and os_path.exists(name)
-        ]
+        returned_names = _existing_paths_in(result)
         self._add_files_written_by_python(returned_names)
 
         # Python does not see what native code writes, but the result may name such a file.
@@ -1071,30 +1159,18 @@ class FileRules:
     def _add_possibly_read_files(self, names: Sequence[str], group: Listing | None = None) -> None:
         """Make the result depend on files that native code may have read unseen.
 
-        Files that belong with them, such as a database's log, are added too. If the files are too
-        large to hash, only their *stamps* (inode, size and times) will be checked.
+        Files that belong with them, such as a database's log, are added too.
 
         Args:
             names: The files.
             group: The directory and glob pattern by which they were found, if any.
         """
-        if not names:
-            return
-
-        statuses = [files.status_of(name) for name in names]
-        total_bytes = sum(status.st_size for status in statuses if status)
-        is_large = total_bytes > MAX_HASHED_BYTES
-
-        def add(name: str) -> bool:
-            """Add one file, and return whether it has become a new input."""
-            kind = Kind.STAMP if is_large and _is_identified_by_stamp(name) else Kind.FILE
-            return self._add_input_or_output(FileInput(name, kind, group=group))
-
+        avoid_hashing = _are_too_large_to_hash(names)
         for name in names:
-            is_new_input = add(name)
+            is_new_input = self._add_input_or_output(_file_input(name, group, avoid_hashing))
             if is_new_input:
                 for companion in files.companion_files(name):
-                    add(companion)
+                    self._add_input_or_output(_file_input(companion, group, avoid_hashing))
 
     def _add_companions(self, file: FileInput) -> None:
         """Add the files that may be read along with this one, such as a database's log."""

@@ -10,7 +10,7 @@ import os
 import re
 import stat
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from fnmatch import fnmatch
 from itertools import filterfalse, islice
@@ -121,27 +121,37 @@ def hash_contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
                 files_to_hash[current] = status
             elif stat.S_ISDIR(status.st_mode) and with_directories:
                 markers[current] = DIRECTORY
-                inode = (status.st_dev, status.st_ino)
-                if inode not in visited_inodes:  # Symbolic links can form a loop.
-                    visited_inodes.add(inode)
-                    pending += _list_data_entries(current)
+                pending += _list_unless_visited(current, status, visited_inodes)
         except FileNotFoundError, NotADirectoryError, ValueError:
             continue  # Nothing is there, or the path is invalid.
         except OSError as error:  # Record the error, to notice if the path becomes readable.
             markers[current] = b"error %d" % (error.errno or 0)
         else:
-            # ``path`` itself must not be a pipe or device. One inside a directory is ignored.
-            if current == path:
+            if current == path:  # A pipe or device inside a directory is ignored.
                 _refuse_if_stream(path, status)
 
-        entry_count = len(markers) + len(files_to_hash) + len(pending)
-        if entry_count > MAX_FILES:
-            raise SerializationError(
-                f"{path} holds more than {MAX_FILES} files, which is too many to check; in "
-                "depends_on=, list a single file that changes whenever they do"
-            )
+        if len(markers) + len(files_to_hash) + len(pending) > MAX_FILES:
+            raise _too_many_files_error(path)
 
     return markers | hash_files(files_to_hash)
+
+
+def _list_unless_visited(
+    directory: str, status: os.stat_result, visited_inodes: set[tuple[int, int]]
+) -> list[str]:
+    """Return a directory's entries on the first visit only, as symbolic links can form a loop."""
+    inode = (status.st_dev, status.st_ino)
+    if inode in visited_inodes:
+        return []
+    visited_inodes.add(inode)
+    return _list_data_entries(directory)
+
+
+def _too_many_files_error(path: str) -> SerializationError:
+    return SerializationError(
+        f"{path} holds more than {MAX_FILES} files, which is too many to check; in "
+        "depends_on=, list a single file that changes whenever they do"
+    )
 
 
 def _refuse_if_stream(path: str, status: os.stat_result) -> None:
@@ -213,13 +223,19 @@ def read_states(paths: Iterable[str]) -> dict[str, bytes]:
         if not stat.S_ISREG(status.st_mode):
             states[path] = DIRECTORY
         elif ".env" in path and is_dotenv(path) and status.st_size <= MAX_DOTENV_BYTES:
-            # The secrets in a ``.env`` file differ between colleagues, and must not be hashed.
-            with suppress(OSError), open(path, encoding="latin-1") as file:
-                states[path] = dotenv_digest(file.read())
+            states[path] = _hash_without_secrets(path)
         else:
             files_to_hash[path] = status
 
     return states | hash_files(files_to_hash)
+
+
+def _hash_without_secrets(dotenv_path: str) -> bytes:
+    """Hash a ``.env`` file apart from its secrets, which differ between colleagues."""
+    digest = ABSENT
+    with suppress(OSError), open(dotenv_path, encoding="latin-1") as file:
+        digest = dotenv_digest(file.read())
+    return digest
 
 
 def hash_size_and_time(path: str) -> bytes:
@@ -342,19 +358,23 @@ class Listing(NamedTuple):
         """
         prefix = os_path.join(os_path.abspath(self.directory), "")  # with a final slash
         segment_patterns = self.pattern.rstrip("/").split("/")
-        depth = len(segment_patterns)
 
         matching_names = set()
-        for path in paths:
-            absolute_path = os_path.abspath(path)
-            if not absolute_path.startswith(prefix):
-                continue
-
-            # Compare only as many segments as the pattern has, each with its own part of it.
-            segments = absolute_path.removeprefix(prefix).split("/")[:depth]
-            if len(segments) == depth and all(map(matches_glob, segments, segment_patterns)):
-                matching_names.add("/".join(segments))
+        for path in map(os_path.abspath, paths):
+            if path.startswith(prefix):
+                name = _matching_start_of(path.removeprefix(prefix), segment_patterns)
+                if name is not None:
+                    matching_names.add(name)
         return self.paths_of(sorted(matching_names))
+
+
+def _matching_start_of(relative_path: str, segment_patterns: Sequence[str]) -> str | None:
+    """Return the first segments of a path if each matches its own glob, and otherwise None."""
+    depth = len(segment_patterns)
+    segments = relative_path.split("/")[:depth]
+    if len(segments) == depth and all(map(matches_glob, segments, segment_patterns)):
+        return "/".join(segments)
+    return None
 
 
 def matches_glob(name: str, pattern: str) -> bool:
@@ -409,15 +429,15 @@ class RealPaths(dict[str, str]):
         if name in ("", os.curdir, os.pardir) or os_path.islink(path):
             real_path = os_path.realpath(path)
         else:
-            # The file is not a link, so only its directory needs resolving. That lookup calls this
-            # method again, which takes the first branch because of the final slash. The answer is
-            # then remembered for the other files in the directory.
-            directory_with_slash = os_path.join(directory, "")
-            real_directory = self[directory_with_slash]
-            real_path = os_path.join(real_directory, name)
+            real_path = os_path.join(self._real_directory(directory), name)
 
         self[path] = real_path
         return real_path
+
+    def _real_directory(self, directory: str) -> str:
+        """Resolve a directory, and remember the answer for the other files in it."""
+        # With a final slash, the path has an empty name, so `__missing__` resolves it in one step.
+        return self[os_path.join(directory, "")]
 
 
 def path_and_parents(path: str) -> Iterator[str]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import fnmatch
 import os
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 from typing import Final, NamedTuple
@@ -67,18 +67,24 @@ class _DirectoryCache:
         cached = self._entries.get(stamp)
         if cached:
             return cached
-
-        # A directory that has only just changed could change again without getting a new timestamp.
-        if not (is_settled(status) and _has_reliable_timestamp(status)):
+        if _may_change_unnoticed(status):
             return _read_entries(directory)
 
-        if self._size >= MAX_REMEMBERED:
-            self._entries = {}
-            self._size = 0
+        self._clear_if_full()
         entries = _read_entries(directory)
         self._entries[stamp] = entries
         self._size += entries.size
         return entries
+
+    def _clear_if_full(self) -> None:
+        if self._size >= MAX_REMEMBERED:
+            self._entries = {}
+            self._size = 0
+
+
+def _may_change_unnoticed(status: os.stat_result) -> bool:
+    """Return whether a directory could change and keep its timestamp, as right after a change."""
+    return not is_settled(status) or not _has_reliable_timestamp(status)
 
 
 def _has_reliable_timestamp(status: os.stat_result) -> bool:
@@ -101,7 +107,13 @@ def _read_entries(directory: str) -> _Entries:
     is_cache_or_virtual_environment = any(entry.name in _TOOL_MARKERS for entry in entries)
     if is_cache_or_virtual_environment:
         entries = []
+    return _group_by_type(directory, entries, lowercase_names)
 
+
+def _group_by_type(
+    directory: str, entries: Collection[os.DirEntry[str]], lowercase_names: frozenset[str] | None
+) -> _Entries:
+    """Sort a directory's entries into subdirectories and file types, and drop those of tools."""
     subdirectories = []
     files_by_type: dict[str, list[str]] = {}
     for entry in entries:
@@ -146,6 +158,18 @@ def names_that_may_exist(directory: str, names: Collection[str]) -> Collection[s
     return [name for name in names if "/" in name or not name.isascii() or name.lower() in existing]
 
 
+def _drop_matching(
+    base_names: Iterable[str], directory: str, shapes: Iterable[FileShape]
+) -> set[str]:
+    """Return the names in a subdirectory such as "a/b/" that match none of the shapes."""
+    remaining = set(base_names)
+    for shape in shapes:
+        depth = directory.count("/")  # 0 for the folder itself, and 2 for "a/b/"
+        if shape.depth == depth:
+            remaining.difference_update(fnmatch.filter(remaining, shape.pattern))
+    return remaining
+
+
 class Folder:
     """The files below a directory, without those of tools, caches and virtual environments.
 
@@ -164,10 +188,19 @@ class Folder:
         self._is_excluded = is_excluded
         self._directories: dict[str, _Entries] = {}  # by relative path, such as "" or "a/b/"
 
+        entry_count = 0
+        for relative_path, entries in self._walk():
+            self._directories[relative_path] = entries
+            entry_count += entries.size
+            if entry_count > files.MAX_FILES:
+                break
+        self.is_too_large = entry_count > files.MAX_FILES
+
+    def _walk(self) -> Iterator[tuple[str, _Entries]]:
+        """Yield the relative path and the entries of the folder, and of each directory below it."""
         visited_inodes = set[tuple[int, int]]()  # Symbolic links can form a loop.
         pending = [""]  # relative paths, beginning with the folder itself
-        entry_count = 0
-        while pending and entry_count <= files.MAX_FILES:
+        while pending:
             relative_path = pending.pop()
             path = os_path.normpath(self._root + relative_path)
             status = files.status_of(path)
@@ -175,16 +208,13 @@ class Folder:
                 continue
 
             inode = (status.st_dev, status.st_ino)
-            if inode in visited_inodes or is_excluded(path):
+            if inode in visited_inodes or self._is_excluded(path):
                 continue
             visited_inodes.add(inode)
 
             entries = _directory_cache.get_entries(path, status)
-            self._directories[relative_path] = entries
+            yield relative_path, entries
             pending += [f"{relative_path}{child}/" for child in sorted(entries.subdirectories)]
-            entry_count += entries.size
-
-        self.is_too_large = entry_count > files.MAX_FILES
 
     def file_types(self) -> set[str]:
         """Return the types of all files in and below the folder, such as ``*.csv``."""
@@ -201,13 +231,8 @@ class Folder:
         """
         relative_paths = []
         for directory, entries in self._directories.items():
-            base_names = set(entries.files_by_type.get(file_type, ()))
-            for shape in without:
-                depth = directory.count("/")  # 0 for the folder itself, and 2 for "a/b/"
-                if shape.depth == depth:
-                    base_names.difference_update(fnmatch.filter(base_names, shape.pattern))
-
-            for base_name in base_names:
+            base_names = entries.files_by_type.get(file_type, ())
+            for base_name in _drop_matching(base_names, directory, shapes=without):
                 if not self._is_excluded(self._root + directory + base_name):
                     relative_paths.append(directory + base_name)
         return sorted(relative_paths)

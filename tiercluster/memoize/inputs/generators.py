@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache, lru_cache, partial
 from importlib import import_module
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple
 
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.libraries import read_or_empty
@@ -105,26 +105,31 @@ def current_digest(name: str) -> bytes:
 
 
 def holds_random_query(values: Iterable[Any]) -> bool:
-    """Return whether any value is a Polars expression or lazy query that uses random numbers.
-
-    Polars does not reveal its generator's state, so this searches the text of each query's plan for
-    operations such as ``sample``.
-    """
+    """Return whether any value is a Polars expression or lazy query that uses random numbers."""
     for value in values:
         if derives_from(type(value), "polars:Expr"):
-            plan = str(value)
-        elif derives_from(type(value), "polars:LazyFrame"):
-            try:
-                plan = value.explain(optimized=False)
-            except sys.modules["polars"].exceptions.PolarsError:  # It cannot be planned alone.
+            if _has_random_operation(plan=str(value)):
                 return True
-        else:
-            continue
-
-        random_operations = OPAQUE_GENERATORS["polars"].samplers
-        if re.search("|".join(random_operations), plan, re.IGNORECASE):
+        elif derives_from(type(value), "polars:LazyFrame") and _may_be_random_query(value):
             return True
     return False
+
+
+def _may_be_random_query(lazy_frame: Any) -> bool:
+    try:
+        plan = lazy_frame.explain(optimized=False)
+    except sys.modules["polars"].exceptions.PolarsError:  # It cannot be planned alone.
+        return True
+    return _has_random_operation(plan)
+
+
+def _has_random_operation(plan: str) -> bool:
+    """Return whether the text of a Polars query has an operation such as ``sample``.
+
+    The text is all that we have, since Polars does not reveal its generator's state.
+    """
+    random_operations = OPAQUE_GENERATORS["polars"].samplers
+    return bool(re.search("|".join(random_operations), plan, re.IGNORECASE))
 
 
 def restore(name: str, packed: bytes) -> None:
@@ -146,20 +151,28 @@ def _snapshot_python(random: Any) -> Snapshot:
     generator = random.getstate.__self__
     if not isinstance(generator, _random.Random):  # the program has replaced `random.getstate`
         return _snapshot_of_python_state(random.getstate())
+    return _snapshot_of_python_state(_cached_getstate(random, generator))
 
-    # `getstate` is slow because it creates 625 numbers, and each cache miss needs it twice. So read
-    # the object's raw memory first, and reuse the previous state if that is unchanged.
-    state_address = id(generator) + _HEADER_BYTES  # In CPython, `id` is the object's address.
-    memory = _ctypes().string_at(state_address, _PYTHON_BYTES)
-    spare_gauss = cast("Any", generator).gauss_next  # `gauss` makes two numbers, and keeps one.
-    raw_state = (memory, spare_gauss)
 
-    state = _latest_python_state.get(raw_state)  # a cache with a single entry
+def _cached_getstate(random: Any, generator: Any) -> Any:
+    """Return ``random.getstate()``, and reuse its last result while the generator is unchanged.
+
+    `getstate` is slow because it creates 625 numbers, and each cache miss needs it twice.
+    """
+    raw_state = _raw_state_of(generator)
+    state = _latest_python_state.get(raw_state)
     if state is None:
         state = random.getstate()
         _latest_python_state.clear()
         _latest_python_state[raw_state] = state
-    return _snapshot_of_python_state(state)
+    return state
+
+
+def _raw_state_of(generator: Any) -> tuple[bytes, float | None]:
+    """Return the memory of a `Random` object, and the number that `gauss` has kept for later."""
+    state_address = id(generator) + _HEADER_BYTES  # In CPython, `id` is the object's address.
+    memory = _ctypes().string_at(state_address, _PYTHON_BYTES)
+    return memory, generator.gauss_next
 
 
 def _snapshot_of_python_state(state: Any) -> Snapshot:
@@ -177,22 +190,26 @@ def _restore_python(random: Any, packed: bytes) -> None:
 
 
 def _snapshot_numpy(random: Any) -> Snapshot:
-    """Return the state of the generator in the module `numpy.random`.
-
-    The snapshot's ``pack`` returns the bytes from which the state can be restored, if it can.
-    """
+    """Return the state of the generator in the module `numpy.random`."""
     bit_generator = random.get_bit_generator()
     if type(bit_generator) is not random.MT19937:
-        # The program has installed another algorithm, whose state we can compare but not restore.
-        state = repr(random.get_state(legacy=False))
-        return Snapshot(state, pack=lambda: b"", is_seeded=lambda: True)
+        return _snapshot_other_numpy_algorithm(random)
 
-    # Serializing the state is slow. So read the generator's raw memory first, and reuse the
-    # previous result if that memory is unchanged.
-    memory = _ctypes().string_at(bit_generator.ctypes.state_address, _NUMPY_BYTES)
-    packed = _latest_numpy_state.get(memory) or _pack_numpy(random, memory)
+    packed = _cached_numpy_state(random, bit_generator)
     is_seeded = partial(_is_numpy_seeded, bit_generator.seed_seq, packed)
     return Snapshot(packed, pack=lambda: packed, is_seeded=is_seeded)
+
+
+def _snapshot_other_numpy_algorithm(random: Any) -> Snapshot:
+    """Describe a generator that the program has installed. It can be compared, but not restored."""
+    state = repr(random.get_state(legacy=False))
+    return Snapshot(state, pack=lambda: b"", is_seeded=lambda: True)
+
+
+def _cached_numpy_state(random: Any, bit_generator: Any) -> bytes:
+    """Return NumPy's state as bytes. That is slow, so reuse them while the memory is unchanged."""
+    memory = _ctypes().string_at(bit_generator.ctypes.state_address, _NUMPY_BYTES)
+    return _latest_numpy_state.get(memory) or _pack_numpy(random, memory)
 
 
 def _is_numpy_seeded(seed_sequence: Any, packed: bytes) -> bool:

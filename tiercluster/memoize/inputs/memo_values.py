@@ -69,6 +69,15 @@ class _Entry:
         """Whether the hashes cover only parts of the value: enough to notice a change, at best."""
         return self.digest is not None and self.digest.startswith(UNHASHABLE)
 
+    def may_have_changed_unseen(self, *, is_modified_by_code: bool) -> bool:
+        """Return whether a new value may have changed between its loading and its first hash.
+
+        That happens in ``load_settings()["rate"] = 5``, and with any use of a random generator.
+        """
+        if not self.is_mutable:
+            return False
+        return is_random_generator(type(self.value)) or is_modified_by_code
+
 
 class MemoValues:
     """The entries of one memoized function, which this object must not keep alive.
@@ -105,8 +114,7 @@ class MemoValues:
         self.has_too_many = False
         self._size_at_last_scan = 0
 
-        # Build a new dict, so that the values which `functools.cache` has evicted are forgotten.
-        entries = {}
+        entries = {}  # a new dict, to forget the values that `functools.cache` has evicted
         for key, value in _items_of(memoized):
             entry_id = (id(key), id(value))
             entry = self._entries.get(entry_id)
@@ -141,12 +149,8 @@ class MemoValues:
         )
         self._rehash(entry, is_by_cached_call=is_by_cached_call)
 
-        # That first hash comes too late to notice a change right after loading, as in
-        # ``load_settings()["rate"] = 5``. So assume a change wherever there may have been one.
-        if is_by_cached_call and entry.is_mutable:
-            is_changed_by_any_use = is_random_generator(type(value))
-            if may_be_changed or is_changed_by_any_use:
-                self._record_change_by_cached_call(entry)
+        if is_by_cached_call and entry.may_have_changed_unseen(is_modified_by_code=may_be_changed):
+            self._record_change_by_cached_call(entry)
         return entry
 
     def _rehash(self, entry: _Entry, *, is_by_cached_call: bool) -> None:
@@ -166,17 +170,22 @@ class MemoValues:
 
         current = self._fingerprint(entry.value)
         if was_hashed_before:
-            has_any_change = current.digest != entry.digest
-            has_change_outside_caches = current.digest_without_caches != entry.digest_without_caches
-            if has_any_change and not is_by_cached_call:
-                # Loading the value again would not repeat the program's change.
-                entry.is_reproducible = False
-            elif has_change_outside_caches:
-                # Merely using a value may fill its internal caches, so only other changes count.
-                self._record_change_by_cached_call(entry)
-
+            self._record_if_changed(entry, current, is_by_cached_call=is_by_cached_call)
         entry.digest = current.digest
         entry.digest_without_caches = current.digest_without_caches
+
+    def _record_if_changed(
+        self, entry: _Entry, current: Fingerprint, *, is_by_cached_call: bool
+    ) -> None:
+        """Compare a value's current hashes with its previous ones, and record any change."""
+        has_any_change = current.digest != entry.digest
+        has_change_outside_caches = current.digest_without_caches != entry.digest_without_caches
+        if has_any_change and not is_by_cached_call:
+            # Loading the value again would not repeat the program's change.
+            entry.is_reproducible = False
+        elif has_change_outside_caches:
+            # Merely using a value may fill its internal caches, so only other changes count.
+            self._record_change_by_cached_call(entry)
 
     def _record_change_by_cached_call(self, entry: _Entry) -> None:
         entry.is_reproducible = False
@@ -301,18 +310,23 @@ def depends_only_on_arguments(memoized: Any) -> bool:
     function = memoized.__wrapped__
     if type(function) is not FunctionType or function.__closure__:
         return False
+    if _may_import_or_read(function):
+        return False
+    return all(value is memoized or value is math for value in _globals_used_by(function))
 
-    # It must not import anything, or use a name such as ``open`` or ``read_csv``.
+
+def _may_import_or_read(function: FunctionType) -> bool:
+    """Return whether a function imports a module, or uses a name like ``open`` or ``read_csv``."""
     analysis = analyze(function.__code__)
     other_names = analysis.names_read - {function.__name__}
-    if analysis.imports or any(_READING_NAME.fullmatch(name) for name in other_names):
-        return False
+    return bool(analysis.imports) or any(_READING_NAME.fullmatch(name) for name in other_names)
 
-    # The only globals that it may use are itself and the module `math`.
-    global_names = {use.name for use in analysis.uses if use.is_global}
+
+def _globals_used_by(function: FunctionType) -> list[Any]:
+    """Return the values of the globals that a function refers to."""
+    global_names = {use.name for use in analyze(function.__code__).uses if use.is_global}
     namespace = function.__globals__
-    used_values = [namespace[name] for name in global_names if name in namespace]
-    return all(value is memoized or value is math for value in used_values)
+    return [namespace[name] for name in global_names if name in namespace]
 
 
 def _may_change(value: Any) -> bool:

@@ -82,12 +82,9 @@ def index_names_in(
     """
     name_filter = NameFilter(directories)  # drops the strings that cannot name a file there
 
-    # The cached result is outdated if a file has appeared in the directories, or vanished.
-    cached = _indexes.get(identity)
-    if cached:
-        cached_filter, cached_indexes = cached
-        if cached_filter.listings == name_filter.listings:
-            return cached_indexes
+    cached_indexes = _cached_indexes(identity, name_filter)
+    if cached_indexes is not None:
+        return cached_indexes
 
     names = possible_file_names_in(value, name_filter.select)
     indexes = [NameIndex(group) for group in names.groups]
@@ -96,3 +93,12 @@ def index_names_in(
     if identity is not None and is_large:
         _indexes.put(identity, (name_filter, indexes))
     return indexes
+
+
+def _cached_indexes(identity: Hashable | None, name_filter: NameFilter) -> list[NameIndex] | None:
+    """Return a value's earlier indexes, unless a file has since appeared or vanished; else None."""
+    cached = _indexes.get(identity)
+    if not cached:
+        return None
+    earlier_filter, indexes = cached
+    return indexes if earlier_filter.listings == name_filter.listings else None

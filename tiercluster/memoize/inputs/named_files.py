@@ -140,14 +140,8 @@ class CallStrings:
         For example, the query ``SELECT * FROM 'sales.csv'`` also gives ``sales.csv``.
         """
         self.code_strings = _possible_paths_in(self.code_strings)
-        self.function_strings = set[str]()
-        if self.function_code is not None:
-            self.function_strings = _possible_paths_in(analyze(self.function_code).strings)
-
-        # Drop network paths such as ``//host/share``. The arguments may come from a website's
-        # visitor, and merely testing such a path would connect to that host.
-        argument_strings = _possible_paths_in(self.argument_strings)
-        self.argument_strings = {text for text in argument_strings if not is_remote(text)}
+        self.function_strings = _possible_paths_in_code(self.function_code)
+        self.argument_strings = _possible_local_paths_in(self.argument_strings)
         self.all_strings = self.code_strings | self.argument_strings
 
         paths = {*self.argument_paths, *self.variable_paths, *self.package_directories}
@@ -166,23 +160,16 @@ class CallStrings:
         return named + self._find_derived_files(arguments)
 
     def _find_files_named_in_full(self) -> Iterator[str]:
-        """Yield the existing files whose whole name is a string in the code or the arguments.
-
-        Each name is tried in the working directory, and in each directory that those strings
-        mention.
-        """
-        names = set(self._complete_names)
-        # A file name need not have a suffix, so single words are tried as well.
-        for text in (*self._top_level_arguments, *self.code_strings):
-            if _WORD().fullmatch(text):
-                names.add(text)
-
+        """Yield the existing files whose whole name is a string in the code or the arguments."""
+        names = {*self._complete_names, *self._single_words()}
         for directory in self.search_directories:
-            paths = [join_name(directory, name) for name in names_that_may_exist(directory, names)]
-            yield from sorted(path for path in paths if os_path.isfile(path))
-
-        # The code may also start from the home directory, or from the parent of a path.
+            yield from _existing_files_in(directory, names)
         yield from self._find_files_in_home_and_parents()
+
+    def _single_words(self) -> list[str]:
+        """Return the strings such as "Makefile", which may name files that have no suffix."""
+        texts = (*self._top_level_arguments, *self.code_strings)
+        return [text for text in texts if _WORD().fullmatch(text)]
 
     def _find_files_in_home_and_parents(self) -> Iterator[str]:
         """Look in the home and parent directories for the file names that exist nowhere else."""
@@ -205,12 +192,8 @@ class CallStrings:
 
         derived = set[str]()
         for text in self.code_strings:
-            if not _NAME_OR_ENDING().fullmatch(text):
-                continue
-            if text.startswith((".", "_", "-")):  # a new ending, as for `with_suffix`
-                derived.update(os_path.splitext(path)[0] + text for path in paths)
-            else:  # a file in the same directory, as for `with_name`
-                derived.update(join_name(os_path.dirname(path), text) for path in paths)
+            if _NAME_OR_ENDING().fullmatch(text):
+                derived.update(_with_name_or_ending(paths, text))
         derived.update(self._apply_replacements(paths))
 
         derived.difference_update(paths)
@@ -220,20 +203,11 @@ class CallStrings:
         """Yield the paths that the code's `str.replace` calls would make from these paths.
 
         With ``.replace("images", "masks")``, for example, ``images/a.png`` gives ``masks/a.png``.
-        Calls may be chained, as in ``path.replace("images", "masks").replace(".jpg", ".png")``. So
-        each replacement is applied both to the original path and to the result of the earlier ones.
         """
         for code in self.code_objects:
             replacements = replacements_in(code)
-            if not replacements:
-                continue
-
-            for path in paths:
-                chained = path
-                for old, new in replacements:
-                    yield path.replace(old, new)
-                    chained = chained.replace(old, new)[:MAX_NAME_CHARS]
-                    yield chained
+            if replacements:
+                yield from _replace_in_each(paths, replacements)
 
     def find_missing(self, is_wanted: Callable[[str], bool]) -> list[str]:
         """Return the paths at which a file might appear, for each wanted name that has none."""
@@ -315,19 +289,21 @@ class CallStrings:
 
         If so, the function cannot have written the file. In case of doubt, the answer is False.
         """
-        # The name may be a literal or a variable's value, as in "data/a.csv". Or it may be inside a
-        # longer string, which is taken to be a query: "SELECT * FROM 'a.csv'".
         name = _base_name(path)
         mentions = self._literals_and_variables_holding(name)
-        queries = [text for text in self.code_strings if name in text and _base_name(text) != name]
+        queries = self._queries_containing(name)
         if not mentions and not queries:
             return False  # The name is not in the code at all.
-
         if self._may_come_from_fstring(path):
             return False  # We cannot tell what the code does with the f-string's result.
+
         if not all(is_only_read_in_query(query, name) for query in queries):
             return False
         return all(self._is_only_passed_to_readers.get(mention) for mention in mentions)
+
+    def _queries_containing(self, name: str) -> list[str]:
+        """Return the code's strings that have a file's name inside, like ``FROM 'a.csv'``."""
+        return [text for text in self.code_strings if name in text and _base_name(text) != name]
 
     def _may_come_from_fstring(self, path: str) -> bool:
         """Return whether a file's name matches an f-string in the code, like ``f"plot_{n}.png"``.
@@ -417,15 +393,9 @@ class CallStrings:
         """
         prefixes = []
         for text in self.code_strings:
-            if "/" not in text:
-                continue
-
-            # The fixed part ends at the first format field or wildcard.
-            fixed_part, *variable_parts = re.split(r"[{*%]", expand_home(text))
-            if variable_parts and os_path.isabs(fixed_part):
-                directory = os_path.dirname(fixed_part)
-                if is_specific_path(directory):
-                    prefixes.append(f"{directory}/")
+            directory = _fixed_directory_of(text)
+            if directory is not None and is_specific_path(directory):
+                prefixes.append(f"{directory}/")
         return tuple(prefixes)
 
     # --- the directories in which a name may lie ------------------------------------------------
@@ -441,18 +411,20 @@ class CallStrings:
 
         The first is the working directory, as "". The others are those that the strings mention.
         """
-        # Start with the working directory, and with the `Path` objects that are directories.
-        existing_paths = [path for path in self.paths if os_path.isdir(path)]
-        directories = dict.fromkeys(["", *existing_paths])  # an ordered set
-
-        # Add the folders that the code reaches through ``Path.home()`` or ``path.parent``.
+        path_directories = [path for path in self.paths if os_path.isdir(path)]
+        directories = _without_duplicates(["", *path_directories])
         if self._home_and_parent_directories:
-            directories |= dict.fromkeys(self._find_folders_in_home_and_parents(directories))
+            directories += self._find_folders_in_home_and_parents(directories)
+        return self._with_named_subdirectories(_without_duplicates(directories))
 
-        # Try each string as a subdirectory of each directory found so far. Repeating this follows a
-        # chain such as ``ROOT / "data" / "raw"``.
+    def _with_named_subdirectories(self, start_directories: Sequence[str]) -> list[str]:
+        """Return these directories, followed by those below them that the call's strings name.
+
+        This descends one level at a time, to follow a chain such as ``ROOT / "data" / "raw"``.
+        """
         names = {*self.all_strings, *self._file_names_in_code}
-        newly_found = list(directories)
+        directories = dict.fromkeys(start_directories)  # an ordered set
+        newly_found = list(start_directories)
         for _ in range(MAX_LEVELS):
             subdirectories = self._find_subdirectories(newly_found, names)
             newly_found = [path for path in subdirectories if path not in directories]
@@ -466,38 +438,33 @@ class CallStrings:
 
         For example, this finds ``data`` in ``Path(__file__).parents[1] / "data"``.
         """
-        # Try the most likely names only, to limit the total number of lookups on disk.
-        lookups_per_name = len(known_directories) + len(self._home_and_parent_directories)
-        max_names = MAX_SEARCHED // lookups_per_name
-        likely_names = self._rank_directory_names(self.code_strings)[:max_names]
+        directory_count = len(known_directories) + len(self._home_and_parent_directories)
 
         found: list[str] = []
-        for name in likely_names:
+        for name in self._likeliest_directory_names(lookups_per_name=directory_count):
             # If ``./data`` exists, the code probably means that, rather than ``~/data``.
-            likelier_parents = (*known_directories, *found)
-            if any(os_path.exists(os_path.join(parent, name)) for parent in likelier_parents):
-                continue
-
-            candidates = self._paths_in_home_and_parents(name)
-            found += [path for path in candidates if os_path.isdir(path)]
+            if not _exists_in_any([*known_directories, *found], name):
+                found += filter(os_path.isdir, self._paths_in_home_and_parents(name))
         return found
 
-    def _find_subdirectories(self, parents: Iterable[str], names: Collection[str]) -> list[str]:
-        """Return the existing directories that result from joining a parent and a name.
+    def _likeliest_directory_names(self, lookups_per_name: int) -> list[str]:
+        """Return as many of the code's strings as `MAX_SEARCHED` lookups on disk can try."""
+        max_names = MAX_SEARCHED // lookups_per_name
+        return self._rank_directory_names(self.code_strings)[:max_names]
 
-        Only the first `MAX_SEARCHED` combinations are tried, with the likeliest names first.
-        """
-        candidates = (
-            os_path.join(parent, expand_home(name))
-            for parent in parents
-            for name in self._rank_directory_names(names_that_may_exist(parent, names))
-        )
-        existing = [
-            os_path.normpath(path)
-            for path in islice(candidates, MAX_SEARCHED)
-            if os_path.isdir(path)
-        ]
-        return list(dict.fromkeys(existing))
+    def _find_subdirectories(self, parents: Iterable[str], names: Collection[str]) -> list[str]:
+        """Return the existing directories that result from joining a parent and a name."""
+        candidates = islice(self._possible_subdirectories(parents, names), MAX_SEARCHED)
+        existing = [os_path.normpath(path) for path in candidates if os_path.isdir(path)]
+        return _without_duplicates(existing)
+
+    def _possible_subdirectories(
+        self, parents: Iterable[str], names: Collection[str]
+    ) -> Iterator[str]:
+        """Yield each parent joined to each name that may exist there, the likeliest names first."""
+        for parent in parents:
+            for name in self._rank_directory_names(names_that_may_exist(parent, names)):
+                yield os_path.join(parent, expand_home(name))
 
     def _rank_directory_names(self, texts: Iterable[str]) -> list[str]:
         """Return the strings that may name directories, with the most likely ones first.
@@ -544,7 +511,7 @@ class CallStrings:
             directories.append(os_path.expanduser("~"))
         if self._uses_any_of(_PARENT_FUNCTIONS):  # as in ``path.parent``
             directories += self._parents_of_known_paths()
-        return list(dict.fromkeys(directories))
+        return _without_duplicates(directories)
 
     def _parents_of_known_paths(self) -> list[str]:
         """Return the nearest few directories above each path that the code has, except ``/``."""
@@ -637,27 +604,29 @@ class CallStrings:
 
         The keys are base names, such as "sales" for the string "data/sales".
         """
-        # Analyze the bytecode, to get the role of each literal and variable.
+        uses = defaultdict[str, set[_StringUse]](set)
+        for use in (*self._uses_of_package_directories(), *self._uses_of_strings()):
+            uses[_base_name(use.text)].add(use)
+        return dict(uses)
+
+    def _uses_of_package_directories(self) -> Iterator[_StringUse]:
+        """Yield the directories that come from ``__file__``, each as the start of other paths."""
+        for directory in self.package_directories:
+            yield _StringUse(directory, Role.PARTIAL, is_path=False)
+
+    def _uses_of_strings(self) -> Iterator[_StringUse]:
+        """Yield each string with the role of its *holder*: the literal or variable that has it."""
         path_parameters = frozenset(self._parameters_that_name_files())
         role_by_holder = find_roles(self.code_objects, self.function_code, path_parameters)
 
-        uses = defaultdict[str, set[_StringUse]](set)
-
-        # A directory that the code gets from ``__file__`` counts only as the start of other paths.
-        for directory in self.package_directories:
-            uses[_base_name(directory)].add(_StringUse(directory, Role.PARTIAL, is_path=False))
-
-        # The holder is the literal or the variable from which the code gets the string.
         for holder, text, is_path in self._strings_with_holders():
-            name = _base_name(text)
-            if name in self._names_in_unread_attributes:
+            if _base_name(text) in self._names_in_unread_attributes:
                 role = Role.PARTIAL  # The code never sees the string, so it gets the weakest role.
             elif holder is None:
                 role = Role.WHOLE  # We cannot follow an item of a container, so assume the worst.
             else:
                 role = role_by_holder.get(holder, Role.WHOLE)
-            uses[name].add(_StringUse(text, role, is_path))
-        return dict(uses)
+            yield _StringUse(text, role, is_path)
 
     def _strings_with_holders(self) -> set[tuple[StringLiteral | str | None, str, bool]]:
         """Return ``(holder, text, is_path)`` for each string in a literal, variable or argument."""
@@ -715,18 +684,19 @@ class CallStrings:
         if not settings_objects or uses_reflection:
             return set()
 
-        # A string may mention an attribute, too, as in ``"{0.out}".format(args)``.
-        words_in_strings = _WORD().findall(" ".join(self.code_strings))
-        mentioned = {*self.identifiers, *self.arguments, *words_in_strings}
-
+        mentioned_words = self._words_in_code()
         unread = set[str]()
         for settings_object in settings_objects:
-            attribute_names = set(attributes(settings_object))
-            # If the code mentions no attribute at all, it presumably passes the object to a
-            # library, which may read any of them.
-            if attribute_names & mentioned:
-                unread |= attribute_names - mentioned
+            unread |= _unread_attributes_of(settings_object, mentioned_words)
         return unread
+
+    def _words_in_code(self) -> set[str]:
+        """Return the code's identifiers and parameters, and the words in its strings.
+
+        A string may refer to an attribute, too, as in ``"{0.out}".format(args)``.
+        """
+        words_in_strings = _WORD().findall(" ".join(self.code_strings))
+        return {*self.identifiers, *self.arguments, *words_in_strings}
 
     # --- the names that the code may build ------------------------------------------------------
 
@@ -811,18 +781,23 @@ class CallStrings:
 
         ``{}`` stands for an unknown part of a name.
         """
-        names = {*self.all_strings, *self.paths}
+        return {
+            *self.all_strings,
+            *self.paths,
+            *self._arguments_with_suffixes(),
+            *self._templates_from_suffixes(),
+            *self._files_derived_from_arguments(),
+            *self._possible_format_results(),
+        }
 
-        # Names that are built by appending a suffix, as in ``name + ".csv"``
-        names.update(self._arguments_with_suffixes())
-        names.update("{}" + text for text in self.code_strings if _SUFFIX().fullmatch(text))
+    def _templates_from_suffixes(self) -> list[str]:
+        """Return ``{}.csv`` if the code has the string ".csv", as in ``name + ".csv"``."""
+        return ["{}" + text for text in self.code_strings if _SUFFIX().fullmatch(text)]
 
-        # Names that are derived from an argument, as in ``path.with_suffix(".json")``
+    def _files_derived_from_arguments(self) -> list[str]:
+        """Return the existing files that the code may get as in ``path.with_suffix(".json")``."""
         file_arguments = sorted(text for text in self.argument_strings if may_name_file(text))
-        names.update(self._find_derived_files(file_arguments))
-
-        names.update(self._possible_format_results())
-        return names
+        return self._find_derived_files(file_arguments)
 
     def _possible_format_results(self) -> Iterator[str]:
         """Yield what the code's f-strings may produce, with ``{}`` for each unknown part."""
@@ -835,6 +810,17 @@ class CallStrings:
         combinations = product(format_strings, sorted(self.argument_strings))
         for format_string, argument in islice(combinations, MAX_SEARCHED):
             yield _blank_out_fields(format_string).replace("{}", argument)
+
+
+def _unread_attributes_of(settings_object: Any, mentioned_words: set[str]) -> set[str]:
+    """Return the attributes of an object that the code does not mention, if it mentions any.
+
+    Code that mentions none presumably passes the object to a library, which may read them all.
+    """
+    attribute_names = set(attributes(settings_object))
+    if attribute_names.isdisjoint(mentioned_words):
+        return set()
+    return attribute_names - mentioned_words
 
 
 def _is_plausible_data_glob(listing: Listing) -> bool:
@@ -850,11 +836,12 @@ def _is_plausible_data_glob(listing: Listing) -> bool:
     # In the working directory, allow ``*.csv``, but no search through its subdirectories.
     if directory == ".":
         return "/" not in pattern and listing.has_matches()
-    if not _is_data_folder(directory):
-        return False
+    return _is_data_folder(directory) and _may_have_matches(listing)
 
-    # Assume that a huge tree has matches, so that the user is warned that it cannot be checked.
-    is_too_large_to_search = "**" in pattern and not is_searchable(directory)
+
+def _may_have_matches(listing: Listing) -> bool:
+    """Return whether a glob has matches. A huge tree counts, so that the user gets a warning."""
+    is_too_large_to_search = "**" in listing.pattern and not is_searchable(listing.directory)
     return is_too_large_to_search or listing.has_matches()
 
 
@@ -877,8 +864,57 @@ def join_name(directory: str, name: str) -> str:
     return os_path.normpath(path)
 
 
+def _existing_files_in(directory: str, names: Collection[str]) -> list[str]:
+    """Join the names to a directory, and return the sorted paths that are existing files."""
+    paths = [join_name(directory, name) for name in names_that_may_exist(directory, names)]
+    return sorted(path for path in paths if os_path.isfile(path))
+
+
+def _with_name_or_ending(paths: Iterable[str], text: str) -> Iterator[str]:
+    """Give each path a new ending such as ".json", or a new base name such as "labels.csv"."""
+    is_ending = text.startswith((".", "_", "-"))
+    if is_ending:
+        return (os_path.splitext(path)[0] + text for path in paths)
+    return (join_name(os_path.dirname(path), text) for path in paths)
+
+
+def _replace_in_each(
+    paths: Iterable[str], replacements: Collection[tuple[str, str]]
+) -> Iterator[str]:
+    """Yield the result of each replacement on each path, both alone and after the earlier ones.
+
+    Code may chain its calls, as in ``path.replace("images", "masks").replace(".jpg", ".png")``.
+    """
+    for path in paths:
+        chained = path
+        for old, new in replacements:
+            yield path.replace(old, new)
+            chained = chained.replace(old, new)[:MAX_NAME_CHARS]
+            yield chained
+
+
+def _fixed_directory_of(template: str) -> str | None:
+    """Return the absolute directory with which an f-string or glob begins; None if it has none."""
+    if "/" not in template:
+        return None
+
+    # The fixed part ends at the first format field or wildcard.
+    fixed_part, *variable_parts = re.split(r"[{*%]", expand_home(template))
+    if not variable_parts or not os_path.isabs(fixed_part):
+        return None
+    return os_path.dirname(fixed_part)
+
+
+def _exists_in_any(directories: Iterable[str], name: str) -> bool:
+    return any(os_path.exists(os_path.join(directory, name)) for directory in directories)
+
+
 def _base_name(path: str) -> str:
     return os_path.basename(path.rstrip("/"))
+
+
+def _without_duplicates(paths: Iterable[str]) -> list[str]:
+    return list(dict.fromkeys(paths))
 
 
 def _stem_of(path: str) -> str:
@@ -918,6 +954,19 @@ def _possible_paths_in(texts: Collection[str]) -> set[str]:
             candidates.add(text)
         candidates.update(_QUOTED().findall(text[: 64 * MAX_NAME_CHARS]))
     return {url_to_path(text) for text in candidates if "\0" not in text}
+
+
+def _possible_paths_in_code(code: CodeType | None) -> set[str]:
+    return set() if code is None else _possible_paths_in(analyze(code).strings)
+
+
+def _possible_local_paths_in(arguments: Collection[str]) -> set[str]:
+    """Return the possible paths in the arguments, without network paths such as ``//host/share``.
+
+    The arguments may come from a website's visitor, and merely testing such a path would connect to
+    that host.
+    """
+    return {text for text in _possible_paths_in(arguments) if not is_remote(text)}
 
 
 def url_to_path(text: str) -> str:

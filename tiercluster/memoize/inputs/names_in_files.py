@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 from codecs import BOM_UTF8
-from collections.abc import Hashable, Iterator
+from collections.abc import Collection, Hashable, Iterable, Iterator
 from contextlib import suppress
 from itertools import filterfalse
 from typing import Final
@@ -74,11 +74,7 @@ def find_paths_named_in(
     name_filter = NameFilter(directories)
     for names_in_chunk in _read_possible_names(path, name_filter, is_settings=is_settings):
         existing = [file.name for file in NameIndex(names_in_chunk).find_existing(directories)]
-        found.update(existing)
-
-        for glob in filter(_is_glob, names_in_chunk):
-            found.update(os_path.join(start, glob) for start in directories)
-
+        found.update(existing, _globs_in_each_directory(names_in_chunk, directories))
         if len(found) > MAX_FILES:
             break
         # Searching a whole CSV file would take many times longer than native code took to read it.
@@ -86,6 +82,12 @@ def find_paths_named_in(
         if is_native_table and not existing:
             break
     return sorted(found)
+
+
+def _globs_in_each_directory(names: Iterable[str], directories: Collection[str]) -> list[str]:
+    """Return the globs among the names, each joined to each directory."""
+    globs = filter(_is_glob, names)
+    return [os_path.join(directory, glob) for glob in globs for directory in directories]
 
 
 def _is_glob(name: str) -> bool:
@@ -118,16 +120,9 @@ def _read_possible_names(
         return
 
     is_cacheable = has_reliable_stamp(path, status)  # An edit would change the cache key.
-    # In a format such as XML or YAML, unlike in a table, a word without a suffix may be a folder.
-    may_name_folders = path.endswith(REFERRING_SUFFIXES) and not path.endswith(TABLE_SUFFIXES)
     all_names = set[str]()
-    for chunk in _read_in_chunks(path):
-        if is_settings:
-            names = _names_in_settings(chunk)
-        else:
-            names = _names_in_text(chunk, name_filter, may_name_folders=may_name_folders)
+    for names in _parse_in_chunks(path, name_filter, is_settings=is_settings):
         yield names
-
         if len(all_names) > MAX_FILES:
             is_cacheable = False
         if is_cacheable:
@@ -135,6 +130,19 @@ def _read_possible_names(
 
     if is_cacheable:
         _remembered_names.put(cache_key, all_names)
+
+
+def _parse_in_chunks(
+    path: str, name_filter: NameFilter, *, is_settings: bool
+) -> Iterator[set[str]]:
+    """Yield the possible file names in each chunk of a text file, without using the cache."""
+    # In a format such as XML or YAML, unlike in a table, a word without a suffix may be a folder.
+    may_name_folders = path.endswith(REFERRING_SUFFIXES) and not path.endswith(TABLE_SUFFIXES)
+    for chunk in _read_in_chunks(path):
+        if is_settings:
+            yield _names_in_settings(chunk)
+        else:
+            yield _names_in_text(chunk, name_filter, may_name_folders=may_name_folders)
 
 
 def _names_in_settings(chunk: bytes) -> set[str]:

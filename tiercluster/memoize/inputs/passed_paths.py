@@ -56,45 +56,52 @@ class PassedPaths:
         For ``read_parquet(DATA / "a.parquet")``, only that file matters. But if the function may
         have passed ``DATA`` itself to native code, that code may have read any file there.
         """
-        path = self._watch.absolute(folder)
-        if path in self._spelling_by_passed_path:
-            return False  # The folder's own path was turned into a string, as by ``str(DATA)``.
-        if not self._has_seen_all_paths:
-            return False  # We may have missed such a conversion.
-
-        # Native code needs a string, so it cannot have used a folder that was always a `Path`.
+        if self._was_converted_to_string(folder) or not self._has_seen_all_paths:
+            return False
         if self._was_never_a_string(folder):
             return True
-
-        # The folder may have been a string all along, as with ``DATA = "data"``. We would not see
-        # ``read_parquet(DATA)``, so the code must use it only as in ``os.path.join(DATA, name)``.
-        if self._may_read_natively and not self._strings.is_only_joined(folder):
+        if self._may_be_passed_as_plain_string(folder):
             return False
 
         # If the run used no file in the folder, we do not know why the code mentions the folder.
-        return any(used.startswith(f"{path}/") for used in self._used_paths)
+        return self._has_used_path_in(folder)
+
+    def _was_converted_to_string(self, folder: str) -> bool:
+        """Return whether the run has turned a folder's own path into text, as by ``str(DATA)``."""
+        return self._watch.absolute(folder) in self._spelling_by_passed_path
+
+    def _may_be_passed_as_plain_string(self, folder: str) -> bool:
+        """Return whether native code may have got a folder that was a string all along.
+
+        With ``DATA = "data"``, we would not see ``read_parquet(DATA)``. So the code must use the
+        string only as in ``os.path.join(DATA, name)``.
+        """
+        return self._may_read_natively and not self._strings.is_only_joined(folder)
+
+    def _has_used_path_in(self, folder: str) -> bool:
+        prefix = f"{self._watch.absolute(folder)}/"
+        return any(path.startswith(prefix) for path in self._used_paths)
 
     def _was_never_a_string(self, folder: str) -> bool:
         """Return whether the cached function had a folder only as a `Path`, and never as a `str`.
 
-        Native code needs a string, so it cannot have opened such a folder. This rules out the three
-        ways to get a string such as "data/events". In case of doubt, the answer is False.
+        Native code needs a string, so it cannot have opened such a folder. In case of doubt, the
+        answer is False. The comments take the folder ``data/events`` as an example.
         """
-        # 1. The function converts the `Path`, as in ``str(folder)``.
-        if self._watch.absolute(folder) in self._spelling_by_passed_path:
+        if self._was_converted_to_string(folder):
             return False
 
-        # 2. The code or an argument has the whole path as a string: "data/events".
         strings_with_name = self._strings.strings_ending_in_name_of(folder)
         if strings_with_name is None:
             return False  # The name "events" was computed at run time, possibly as a string.
         if not strings_with_name:
-            return True  # The name occurs only in `Path` objects, which rules out case 3 as well.
+            return True  # The name occurs only in `Path` objects.
         if any("/" in text for text in strings_with_name):
-            return False
+            return False  # The call has a string such as "data/events".
+        return self._was_parent_never_a_string(folder)  # Else "events" could be appended to it.
 
-        # 3. There is a string "events", and the function also has the parent folder as a string,
-        #    so it could concatenate the two.
+    def _was_parent_never_a_string(self, folder: str) -> bool:
+        """Return whether the call names a folder's parent, and has had that only as a `Path`."""
         parent = os_path.dirname(folder)
         is_parent_known = parent in self._strings.named_directories and is_specific_path(parent)
         return is_parent_known and self._was_never_a_string(parent)
@@ -136,16 +143,22 @@ class PassedPaths:
             return False
         if not self._watch.has_all_stringified_paths:  # There were too many to record.
             return False
-
-        # A call such as ``dirname("data/a.csv")`` makes the new path "data" without our seeing it.
-        may_shorten_paths = not _PATH_SHORTENERS.isdisjoint(self._strings.identifiers)
-        if may_shorten_paths and self._may_read_natively:
+        if self._may_shorten_paths() and self._may_read_natively:
             return False
+        return not self._has_too_many_missing_paths()
 
-        # If a passed path such as "model" does not exist, the library may have opened "model.bin".
-        # Finding that file takes a directory listing, so we do it for only a few paths.
+    def _may_shorten_paths(self) -> bool:
+        """Return whether the code may make a path unseen, as in ``dirname("data/a.csv")``."""
+        return not _PATH_SHORTENERS.isdisjoint(self._strings.identifiers)
+
+    def _has_too_many_missing_paths(self) -> bool:
+        """Return whether too many passed paths are missing to look for the files behind each.
+
+        If a passed path such as "model" does not exist, the library may have opened "model.bin".
+        Finding that file takes a directory listing.
+        """
         missing = [name for name in self.in_named_folders if not os_path.exists(name)]
-        return len(missing) <= MAX_MISSING_PATHS
+        return len(missing) > MAX_MISSING_PATHS
 
     def _uses_other_processes(self) -> bool:
         """Return whether the run has workers, has started a program, or uses a remote executor."""
@@ -166,12 +179,7 @@ class PassedPaths:
         as a string, and we do see conversions such as ``str(path)``. The dict maps each absolute
         path to the string that the function had, as in ``{"/app/data/a.csv": "data/a.csv"}``.
         """
-        caller_by_spelling = dict(self._watch.stringified_paths)
-        if caller_by_spelling and not self._may_read_natively:
-            # The function has no native reader, so a ``str(path)`` that it keeps is harmless.
-            own_spellings = self._select_given_to_library_or_returned(caller_by_spelling)
-        else:
-            own_spellings = list(caller_by_spelling)
+        own_spellings = self._paths_passed_by_run()
 
         # Any other thread may have been working for the function, so include its paths too.
         other_threads_spellings = list(self._watch.stringified_paths_of_other_threads)
@@ -179,6 +187,13 @@ class PassedPaths:
             self._watch.absolute(spelling): spelling
             for spelling in (*other_threads_spellings, *own_spellings)
         }
+
+    def _paths_passed_by_run(self) -> list[str]:
+        """Return the paths that the run has turned into strings, if they could reach a reader."""
+        caller_by_spelling = dict(self._watch.stringified_paths)
+        if not caller_by_spelling or self._may_read_natively:
+            return list(caller_by_spelling)
+        return self._select_given_to_library_or_returned(caller_by_spelling)
 
     def _select_given_to_library_or_returned(
         self, caller_by_spelling: dict[str, Caller]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from types import FrameType
 from typing import Any
 
 from tiercluster.memoize.code.origins import is_user_frame
@@ -61,11 +62,17 @@ def wrap_import(import_module: Callable[..., Any]) -> Callable[..., Any]:
 
         # Every ``import`` statement comes here too. Only code that contains the name "__import__"
         # can have made an explicit call, and only such calls are reported.
-        if frame is not None and "__import__" in frame.f_code.co_names:
-            is_user_or_library = role_of(frame.f_code.co_filename) is CodeRole.USER_OR_LIBRARY
-            is_library = is_user_or_library and not is_user_frame(frame)
-            if is_library and name in sys.modules:
-                events.on_audit_event("import", (name,))
+        if frame is None or "__import__" not in frame.f_code.co_names:
+            return import_module(name, *args, **kwargs)
+
+        if _is_library_frame(frame) and name in sys.modules:
+            events.on_audit_event("import", (name,))
         return import_module(name, *args, **kwargs)
 
     return __import__
+
+
+def _is_library_frame(frame: FrameType) -> bool:
+    """Return False for a frame of the user's code, the standard library or tiercluster."""
+    is_user_or_library = role_of(frame.f_code.co_filename) is CodeRole.USER_OR_LIBRARY
+    return is_user_or_library and not is_user_frame(frame)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import pairwise
 from types import CodeType
 from typing import NamedTuple
@@ -59,15 +59,20 @@ def find_mentions_passed_to_readers(codes: Iterable[CodeType]) -> dict[Mention, 
         for occurrence in _occurrences_in(code):
             occurrences[occurrence.mention].append(occurrence)
 
-    def is_only_read(occurrence: _Occurrence) -> bool:
-        if occurrence.assigned_to is None:
-            return occurrence.is_passed_to_reader
+    return {
+        mention: all(_reaches_only_readers(use, occurrences) for use in uses)
+        for mention, uses in occurrences.items()
+    }
 
-        # The value is assigned to a variable, so the uses of that variable decide.
-        variable_uses = occurrences.get(occurrence.assigned_to, [])
-        return bool(variable_uses) and all(use.is_passed_to_reader for use in variable_uses)
 
-    return {mention: all(map(is_only_read, uses)) for mention, uses in occurrences.items()}
+def _reaches_only_readers(
+    occurrence: _Occurrence, all_occurrences: Mapping[Mention, list[_Occurrence]]
+) -> bool:
+    """Return whether a value goes only to readers: directly, or through the variable it sets."""
+    if occurrence.assigned_to is None:
+        return occurrence.is_passed_to_reader
+    variable_uses = all_occurrences.get(occurrence.assigned_to, [])
+    return bool(variable_uses) and all(use.is_passed_to_reader for use in variable_uses)
 
 
 def is_only_read_in_query(query: str, name: str) -> bool:
@@ -84,23 +89,36 @@ def _occurrences_in(code: CodeType) -> Iterator[_Occurrence]:
     """
     is_in_reader_call = False
     for instruction, following in pairwise(instructions_of(code)):
-        argument = instruction.argument
-        is_name = instruction.name in (*LOADS, "LOAD_ATTR")
-        is_literal = instruction.name == "LOAD_CONST" and type(argument) is str
-
-        if type(argument) is CodeType:  # a nested function
-            yield from _occurrences_in(argument)
-        elif is_name and READER().fullmatch(argument):  # such as ``read_csv``; its arguments follow
+        mention = _mention_loaded_by(instruction)
+        if type(instruction.argument) is CodeType:  # a nested function
+            yield from _occurrences_in(instruction.argument)
+        elif mention is not None and _is_name_of_reader(mention):
             is_in_reader_call = True
-        elif is_name or is_literal:
-            mention = Mention(argument, is_literal)
+        elif mention is not None:
             yield _Occurrence(
                 mention,
                 is_passed_to_reader=is_in_reader_call,
                 assigned_to=_variable_assigned_by(following),
             )
-        elif instruction.name.startswith("CALL") or instruction.name in STATEMENT_ENDS:
+        elif _ends_arguments(instruction):
             is_in_reader_call = False
+
+
+def _mention_loaded_by(instruction: Instruction) -> Mention | None:
+    """Return the variable, attribute or string literal that an instruction loads, if any."""
+    if instruction.name in (*LOADS, "LOAD_ATTR"):
+        return Mention(instruction.argument, is_literal=False)
+    if instruction.name == "LOAD_CONST" and type(instruction.argument) is str:
+        return Mention(instruction.argument, is_literal=True)
+    return None
+
+
+def _is_name_of_reader(mention: Mention) -> bool:
+    return not mention.is_literal and bool(READER().fullmatch(mention.text))
+
+
+def _ends_arguments(instruction: Instruction) -> bool:
+    return instruction.name.startswith("CALL") or instruction.name in STATEMENT_ENDS
 
 
 def _variable_assigned_by(instruction: Instruction) -> Mention | None:

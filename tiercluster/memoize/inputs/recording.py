@@ -36,7 +36,7 @@ from .input_checks import InputChecker
 from .named_files import CallStrings
 from .names_in_files import MAX_SETTINGS_BYTES, SETTINGS_SUFFIXES, find_paths_named_in, read_text
 from .native_readers import native_readers_among
-from .relocation import Relocator
+from .relocation import Location, Relocator
 from .traces import HASHED, STATE_BYTES, Input, InputId, Kind, Root, secret_input
 from .value_strings import plain_strings_in, strings_in
 from .watching import Caller, VariableRead, Watch
@@ -90,19 +90,18 @@ class Recording:
         self._checker = checker
         self._files_in_key = files_in_key
 
-        # A library reads its settings file only once, but later runs still depend on that file.
-        for name in SETTINGS_FILES.recall(functions=(), libraries=strings.packages):
-            watch.record_earlier_read(name, Caller.LIBRARY)
+        self._recall_settings_files()
 
-        # `FileRules` treats each file in the project as the user's data. If the project is the home
-        # directory, that would include what libraries have downloaded, so pass no project instead.
-        is_project_the_home = checker.project in user_home_prefixes()
-        project = "" if is_project_the_home else checker.project
-        self._rules = FileRules(watch, strings, project, files_in_key)
+        self._rules = FileRules(watch, strings, _project_unless_home(checker), files_in_key)
         self._files = self._rules.files  # shared with the rules, which fill it in later
         self._path_of = self._rules.changes.path_of
         self._file_states: dict[str, bytes] = {}  # by absolute name
         self.hidden_inputs: list[HiddenInput] = []
+
+    def _recall_settings_files(self) -> None:
+        """Count the libraries' settings files as read, since only the first run opens them."""
+        for name in SETTINGS_FILES.recall(functions=(), libraries=self._strings.packages):
+            self._watch.record_earlier_read(name, Caller.LIBRARY)
 
     def collect_inputs(self, result: Any, items: Sequence[Any]) -> list[tuple[Input, ...]]:
         """Return the run's inputs with their states. This reads files.
@@ -147,32 +146,33 @@ class Recording:
         The inputs that Python was seen to read are returned as ``seen``. Those that the function
         may only have read, for example because the code mentions their names, are ``guessed``.
         """
-        seen: dict[InputId, bytes] = {}
-        guessed: dict[InputId, bytes] = {}
+        states = InputStates(seen={}, guessed={})
+        self._put_file_states_into(states)
+        self._put_variable_states_into(states)
+        return states
 
+    def _put_file_states_into(self, states: InputStates) -> None:
         for path, file in self._files.items():
             if file.kind is Kind.OUTPUT:
                 continue
             file_id = InputId(file.kind, path, file.pattern)
             state = self._file_states.get(self._watch.absolute(file.name), ABSENT)
-
-            # ``watch.read`` also lists the files that a `functools.cache` helper read in an earlier
-            # call. This run has only reused the helper's value, and has not opened them.
-            was_read_earlier = path in self._watch.read_by_loaders
-            was_opened_by_this_run = path in self._watch.read and not was_read_earlier
-            if was_opened_by_this_run and file.kind is Kind.FILE:
-                seen[file_id] = state
+            if file.kind is Kind.FILE and self._was_opened_by_this_run(path):
+                states.seen[file_id] = state
             else:
-                guessed[file_id] = state
+                states.guessed[file_id] = state
 
+    def _was_opened_by_this_run(self, path: str) -> bool:
+        """Return whether Python read a file now, and not earlier for a `functools.cache` helper."""
+        return path in self._watch.read and path not in self._watch.read_by_loaders
+
+    def _put_variable_states_into(self, states: InputStates) -> None:
         for name, value in self._variables.items():
             variable_id = InputId(Kind.VARIABLE, name)
             if name in self._watch.variables:
-                seen[variable_id] = environment.value_digest(value)
+                states.seen[variable_id] = environment.value_digest(value)
             else:
-                guessed[variable_id] = environment.value_digest(value)
-
-        return InputStates(seen, guessed)
+                states.guessed[variable_id] = environment.value_digest(value)
 
     # --- files ----------------------------------------------------------------------------------
 
@@ -182,49 +182,61 @@ class Recording:
         Raises:
             SerializationError: A file changed during the run, so the result may be outdated.
         """
-        # If a file's time is in the future, we cannot tell whether it changed during the run.
-        # `has_unknown_age` accepts such a file if its hash is already known, so it must be asked
-        # before we hash the file. The error comes after the hashing, so that a retry can succeed.
-        from_the_future = [
-            file.name
-            for path, file in self._files.items()
-            if file.kind is Kind.FILE and self._rules.changes.has_unknown_age(path)
-        ]
-
+        from_the_future = self._unhashed_files_from_the_future()
         self._file_states = self._read_current_states()
+
+        # Raise only now that the files are hashed, so that a retry can succeed.
         if from_the_future:
             raise SerializationError(
                 f"the file {from_the_future[0]} has a time in the future, so it may have changed "
                 "while the function was running; call the function again, or correct the clock"
             )
-
-        # This check must come after the hashing. Otherwise, this could happen:
-        # 1. The check finds the file unchanged.
-        # 2. Somebody edits the file.
-        # 3. We hash the new contents, and store the old result with that hash.
         self._check_input_files_unchanged()
+
+    def _unhashed_files_from_the_future(self) -> list[str]:
+        """Return the files whose times are in the future, so that a change cannot be ruled out.
+
+        A file whose hash is already known is accepted, so call this before hashing the files.
+        """
+        return [
+            file.name
+            for path, file in self._files.items()
+            if file.kind is Kind.FILE and self._rules.changes.has_unknown_age(path)
+        ]
 
     def _read_current_states(self) -> dict[str, bytes]:
         """Return the hash or other state of each of the run's files, by absolute name."""
-        absolute = self._watch.absolute
-
         # The files whose contents are hashed are requested together, to be read in parallel.
-        to_hash = [absolute(file.name) for file in self._files.values() if file.kind in HASHED]
-        states = files.read_states(to_hash)
+        states = files.read_states(self._absolute_names_of(kinds=HASHED))
+        self._make_stamps_reliable()
 
-        # A huge file is not hashed, but checked by its stamp (inode, size and times). Make sure
-        # that any later write changes the stamp, even a write through a memory map.
-        stamped = [absolute(file.name) for file in self._files.values() if file.kind is Kind.STAMP]
-        file_hashes.make_mapped_writes_visible({name: system.stat(name) for name in stamped})
-
-        # Read the remaining states one by one: stamps, the names in folders, and mere existence.
         for file in self._files.values():
             if file.kind not in HASHED:
-                states[absolute(file.name)] = self._read_state(file)
+                states[self._watch.absolute(file.name)] = self._read_state(file)
         return states
 
+    def _absolute_names_of(self, kinds: Collection[Kind]) -> list[str]:
+        """Return the absolute names of the run's files that are checked in one of these ways."""
+        names = [file.name for file in self._files.values() if file.kind in kinds]
+        return [self._watch.absolute(name) for name in names]
+
+    def _make_stamps_reliable(self) -> None:
+        """Make sure that any later write changes a huge file's stamp (inode, size and times).
+
+        Such a file is not hashed, so a write through a memory map could otherwise go unnoticed.
+        """
+        names = self._absolute_names_of(kinds=[Kind.STAMP])
+        file_hashes.make_mapped_writes_visible({name: system.stat(name) for name in names})
+
     def _check_input_files_unchanged(self) -> None:
-        """Raise SerializationError if a file that the run may have read has changed meanwhile."""
+        """Raise SerializationError if a file that the run may have read has changed meanwhile.
+
+        Call this after hashing the files. Otherwise, this could happen:
+
+        1. The check finds the file unchanged.
+        2. Somebody edits the file.
+        3. We hash the new contents, and store the old result with that hash.
+        """
         for path, file in self._files.items():
             depends_on_contents = file.kind in (Kind.FILE, Kind.STAMP)
             if depends_on_contents and self._rules.changes.has_changed(path):
@@ -242,7 +254,18 @@ class Recording:
 
     def _inputs_by_item(self, result: Any, items: Sequence[Any]) -> list[tuple[Input, ...]]:
         """Return the inputs of each item of a batch, or of the call if there are no items."""
-        shared_inputs = [
+        shared_inputs = self._inputs_other_than_files(result)
+        inputs_by_path = {path: self._file_inputs(file) for path, file in self._files.items()}
+
+        inputs_by_item = []
+        for paths in self._paths_by_item(items):
+            file_inputs = [each for path in paths for each in inputs_by_path[path]]
+            inputs_by_item.append((*file_inputs, *shared_inputs))
+        return inputs_by_item
+
+    def _inputs_other_than_files(self, result: Any) -> list[Input]:
+        """Return the links, variables and other inputs on which all items of a batch depend."""
+        inputs = [
             *self._link_inputs(),
             *self._listing_inputs(),
             *self._variable_inputs(),
@@ -252,17 +275,8 @@ class Recording:
         ]
         if self._depends_on_home_location(result):
             home_state = environment.value_digest(os.environ.get(HOME_VARIABLE))
-            shared_inputs.append(_make_input(Kind.VARIABLE, HOME_VARIABLE, [home_state]))
-
-        inputs_by_path = {path: self._file_inputs(file) for path, file in self._files.items()}
-
-        all_inputs = []
-        for paths in self._paths_by_item(items):
-            inputs = []
-            for path in paths:
-                inputs += inputs_by_path[path]
-            all_inputs.append((*inputs, *shared_inputs))
-        return all_inputs
+            inputs.append(_make_input(Kind.VARIABLE, HOME_VARIABLE, states=[home_state]))
+        return inputs
 
     def _file_inputs(self, file: FileInput) -> list[Input]:
         current_state = self._file_states[self._watch.absolute(file.name)]
@@ -361,13 +375,7 @@ class Recording:
         An item may refer to a file by a part of its name (an *alias*). For example, the items
         ``"page_007"`` and ``7`` both refer to ``scans/page_007.png``.
         """
-        paths_by_alias = defaultdict[str, set[str]](set)
-        for path, file in self._files.items():
-            # A file whose name is in the code is used for every item, and belongs to none of them.
-            is_shared_by_all_items = self._strings.is_named_in_code(file.name)
-            if not is_shared_by_all_items:
-                for alias in _aliases_of(file):
-                    paths_by_alias[alias].add(path)
+        paths_by_alias = self._index_files_by_alias()
         if not paths_by_alias:
             return None
 
@@ -379,6 +387,16 @@ class Recording:
                 return None
             paths_by_item.append(paths)
         return paths_by_item
+
+    def _index_files_by_alias(self) -> defaultdict[str, set[str]]:
+        """Return the paths of the input files, by each string with which an item may name them."""
+        paths_by_alias = defaultdict[str, set[str]](set)
+        for path, file in self._files.items():
+            if self._strings.is_named_in_code(file.name):
+                continue  # It is used for every item, and belongs to none of them.
+            for alias in _aliases_of(file):
+                paths_by_alias[alias].add(path)
+        return paths_by_alias
 
     # --- symbolic links -------------------------------------------------------------------------
 
@@ -405,22 +423,28 @@ class Recording:
         ``run7/model.pt``. The result must be recomputed once ``latest`` points elsewhere.
         """
         # Libraries also follow many links of their own, so start only from the user's paths.
-        users_paths = [
-            *self._strings.named_directories,  # the folders that the code or arguments mention
-            *self._rules.named,  # the files that they mention
-            *self._rules.listed_names(),  # the entries of the folders that the function has listed
-        ]
-        links = {link for path in users_paths for link in self._links_along(path)}
+        links = {link for path in self._named_or_listed_paths() for link in self._links_along(path)}
         if not links:
             return links
 
-        # Keep only the links whose target is an input, or a directory above one.
-        input_names = [file.name for file in self._files.values()]
-        input_names += [listing.directory for listing in self._rules.listings]
-        inputs_and_parents = set[str]()
-        for name in input_names:
-            inputs_and_parents.update(path_and_parents(self._watch.absolute(name)))
+        inputs_and_parents = self._input_paths_and_their_parents()
         return {link for link in links if self._path_of(link) in inputs_and_parents}
+
+    def _named_or_listed_paths(self) -> list[str]:
+        """Return the folders and files that the call mentions, and the entries that it listed."""
+        return [*self._strings.named_directories, *self._rules.named, *self._rules.listed_names()]
+
+    def _input_paths_and_their_parents(self) -> set[str]:
+        """Return the absolute paths of the inputs, and of all directories above them."""
+        paths = set[str]()
+        for name in self._names_of_files_and_listings():
+            paths.update(path_and_parents(self._watch.absolute(name)))
+        return paths
+
+    def _names_of_files_and_listings(self) -> list[str]:
+        """Return the input files and the listed directories, as the run spelled them."""
+        file_names = [file.name for file in self._files.values()]
+        return file_names + [listing.directory for listing in self._rules.listings]
 
     def _links_along(self, name: str) -> Iterator[str]:
         """Yield the symbolic links among a path and its parents, except those above the project."""
@@ -439,26 +463,28 @@ class Recording:
 
     def _variable_inputs(self) -> Iterator[Input]:
         """Yield the globals and the environment variables that a hit has to check."""
+        yield from self._global_inputs()
+        yield from self._environment_inputs()
+        if self._watch.has_iterated_environment:  # Then any variable may have been read.
+            yield self._settings_input()
+
+    def _global_inputs(self) -> Iterator[Input]:
+        """Yield the globals, and the values that helpers under `functools.cache` hold."""
         for name, hashes in sorted(self._watch.globals.items()):
             yield _make_input(Kind.GLOBAL, name, hashes)
+        for (helper, arguments), hashes in sorted(self._watch.memo_values.items()):
+            yield _make_input(Kind.MEMO, helper, hashes, pattern=arguments)
 
-        # The values that helpers under `functools.cache` hold are treated like globals.
-        for (name, arguments), states in sorted(self._watch.memo_values.items()):
-            yield _make_input(Kind.MEMO, name, states, pattern=arguments)
-
+    def _environment_inputs(self) -> Iterator[Input]:
+        """Yield the environment variables, except $HOME and secrets, which have their own rules."""
         for name, value in sorted(self._variables.items()):
-            if name == HOME_VARIABLE:
-                continue  # `_depends_on_home_location` decides whether this is an input.
-            if is_secret(name, value):
-                continue  # `_secret_inputs` handles it.
+            if name == HOME_VARIABLE or is_secret(name, value):
+                continue
 
             # If the run has set the variable, as `load_dotenv` does, a hit accepts either value.
             value_before_run = self._watch.original_values.get(name, value)
             states = [environment.value_digest(value), environment.value_digest(value_before_run)]
             yield _make_input(Kind.VARIABLE, name, states)
-
-        if self._watch.has_iterated_environment:  # Then any variable may have been read.
-            yield self._settings_input()
 
     def _secret_inputs(self) -> Iterator[Input]:
         """Yield the tokens and passwords that the run has used, from wherever it got them."""
@@ -475,11 +501,7 @@ class Recording:
 
     def _inputs_for_secrets_in(self, file_name: str) -> Iterator[Input]:
         """Yield an input for each secret in a file such as ``.env``, to notice if it changes."""
-        # The file's path is stored in a form that works in another checkout. There may be several
-        # candidates, such as relative to the project or to the home. Take the first required one.
-        locations = self._relocator.locations_of(file_name)
-        file_location = next(location for location in locations if location.is_required)
-
+        file_location = self._main_location_of(file_name)
         secrets = secret_hashes.secrets_in_file(self._watch.absolute(file_name))
         for secret_name, value in sorted(secrets.items()):
             # The field ``name`` is needed for the file, so the secret's name goes into ``version``.
@@ -490,6 +512,11 @@ class Recording:
                 name=os.fsencode(file_location.name),
                 version=secret_name,
             )
+
+    def _main_location_of(self, file_name: str) -> Location:
+        """Return the first place at which another checkout must have this file."""
+        locations = self._relocator.locations_of(file_name)
+        return next(location for location in locations if location.is_required)
 
     def _absent_module_inputs(self) -> Iterator[Input]:
         """Yield the modules that the user's code has looked for, and that are not installed."""
@@ -513,19 +540,16 @@ class Recording:
         if self._relocator.uses_home and _contains_name_of_home(result):
             return True
 
-        # The function can get the home's path from $HOME, or from an argument or a global.
-        knows_home_path = HOME_VARIABLE in self._variables or self._relocator.holds_home_itself
-        if not knows_home_path:
-            return False
+        # Unless the function needed the path to find a file, the path itself may be in the result.
+        return self._knows_home_path() and not self._uses_file_in_home()
 
-        # Unless the function needed that path to find a file, the path itself may be in the result.
-        return not self._uses_file_in_home()
+    def _knows_home_path(self) -> bool:
+        """Return whether the function got the home's path from $HOME, an argument or a global."""
+        return HOME_VARIABLE in self._variables or self._relocator.holds_home_itself
 
     def _uses_file_in_home(self) -> bool:
         """Return whether the run may have built the path of one of its files from the home's."""
-        used_paths = [file.name for file in self._files.values()]
-        used_paths += [listing.directory for listing in self._rules.listings]
-        used_paths += self._files_in_key
+        used_paths = [*self._names_of_files_and_listings(), *self._files_in_key]
         return any(self._relocator.may_start_from_home(path) for path in used_paths)
 
     def _settings_input(self) -> Input:
@@ -546,25 +570,27 @@ class Recording:
 
     @cached_property
     def _variables(self) -> dict[str, str | None]:
-        """The values of the environment variables that the result depends on.
+        """The values of the environment variables that the result depends on."""
+        values = self._find_relevant_variables()
+        is_untracked = self._watch.exclusions.excludes_variable
+        return {name: value for name, value in values.items() if not is_untracked(name)}
+
+    def _find_relevant_variables(self) -> dict[str, str | None]:
+        """Return the values of the environment variables that may have affected the result.
 
         Libraries read dozens of variables that differ in each shell, and change no result. Those
         matter only if the user's code mentions them.
         """
-        # 1. The variables that matter in any case, such as those that the user's code has read.
         reads = dict(self._watch.variables)
         values = {
             name: read.value for name, read in reads.items() if self._always_matters(name, read)
         }
 
-        # 2. The variables whose names are in the code or arguments. That search is slow, so do it
-        #    only if the code uses `os.environ` or the like, or if step 1 has skipped a variable.
+        # The search for mentions is slow, so skip it if it cannot add a variable.
         has_skipped_reads = len(values) < len(reads)
         if self._code_uses_environment() or has_skipped_reads:
             values |= self._find_mentioned_variables(reads)
-
-        is_untracked = self._watch.exclusions.excludes_variable
-        return {name: value for name, value in values.items() if not is_untracked(name)}
+        return values
 
     def _always_matters(self, name: str, read: VariableRead) -> bool:
         """Return whether a read makes a variable an input even if the code never mentions it."""
@@ -602,6 +628,11 @@ class Recording:
 
     def _find_hidden_inputs(self) -> Iterator[HiddenInput]:
         """Yield a reason and a remedy for each group of files whose changes would go unnoticed."""
+        yield from self._find_too_many_files()
+        yield from self._find_started_programs()
+
+    def _find_too_many_files(self) -> Iterator[HiddenInput]:
+        """Yield a hidden input for each folder, or else the whole run, that has too many files."""
         limit = f"more than {files.MAX_FILES:,} files"
         for folder in sorted(self._rules.too_large):
             reason = f"it uses the folder {folder}, which has {limit}, too many to check"
@@ -611,7 +642,11 @@ class Recording:
             remedy = f"{_LARGE_FOLDER_REMEDY}, and list their folders in untracked="
             yield HiddenInput(f"it uses {limit}, too many to check", remedy)
 
-        # A program that a library starts counts as part of that library, unless the user named it.
+    def _find_started_programs(self) -> Iterator[HiddenInput]:
+        """Yield a hidden input for each program that the user's code has started or named.
+
+        Any other program counts as a part of the library that has started it.
+        """
         for program, caller in sorted(self._watch.programs.items()):
             if caller is Caller.USER or self._is_named_program(program):
                 yield HiddenInput(
@@ -634,20 +669,20 @@ class Recording:
         if self._has_possible_source():  # It may be reading a known file, a URL or a buffer.
             return
 
-        dotted_names_in_code = self._strings.libraries  # such as "cv2.imread"
-        for reader in _attributes_always_used_by(code):  # such as "imread"
-            if not _FILE_READER.fullmatch(reader):
-                continue
-
-            is_from_native_library = any(
-                f"{library}.{reader}" in dotted_names_in_code for library in native_libraries
-            )
-            if is_from_native_library:
+        for reader in _attributes_always_used_by(code):
+            if self._is_file_reader_of(reader, native_libraries):
                 yield HiddenInput(
                     f"it calls {reader}, and tiercluster cannot tell which file that reads",
                     "Pass the file's path as an argument, or list the file in depends_on=",
                     name=f"reader:{reader}",
                 )
+
+    def _is_file_reader_of(self, function_name: str, libraries: Iterable[str]) -> bool:
+        """Return whether a name is a reader like "imread" that the code takes from a library."""
+        if not _FILE_READER.fullmatch(function_name):
+            return False
+        dotted_names_in_code = self._strings.libraries  # such as "cv2.imread"
+        return any(f"{library}.{function_name}" in dotted_names_in_code for library in libraries)
 
     def _find_network_paths(self) -> Iterator[HiddenInput]:
         """Yield a hidden input for each argument with a network path that native code may read.
@@ -659,10 +694,9 @@ class Recording:
             return
 
         # A path that Python itself has opened is an ordinary input.
-        opened = {slashed(read.name) for read in list(self._watch.read.values())}
+        opened_paths = {slashed(read.name) for read in list(self._watch.read.values())}
         for parameter, value in self._strings.arguments.items():
-            network_paths = filter(is_remote, file_names_in(plain_strings_in(value)))
-            if any(slashed(path) not in opened for path in network_paths):
+            if _network_paths_in(value) - opened_paths:
                 yield HiddenInput(
                     f"its argument {parameter} has a network path, which cannot be checked",
                     "Pass a Path or use a drive letter, unless the file never changes",
@@ -744,12 +778,17 @@ class Recording:
         if len(names) > files.MAX_FILES:
             self._watch.is_incomplete = True
 
-        # Drop the text file's own name, as when ``index.txt`` lists all files in its folder. Since
-        # the function has opened it, it would seem to have picked that one and to need no others.
-        names = [other for other in names if self._path_of(other) != path]
-
         # If native code has read the text file, assume that it has followed all the names in it.
-        self._rules.add_indirectly_named(names, are_all_read=is_read_natively)
+        other_names = self._without_own_name(names, path)
+        self._rules.add_indirectly_named(other_names, are_all_read=is_read_natively)
+
+    def _without_own_name(self, names: Iterable[str], text_file_path: str) -> list[str]:
+        """Remove a text file's own name from the names in it.
+
+        Say that ``index.txt`` lists all files in its folder. Since the function has opened it, the
+        function would seem to have picked that file from the list, and to need no others.
+        """
+        return [name for name in names if self._path_of(name) != text_file_path]
 
     def _record_globals_named_in_files(self) -> None:
         """Make the result depend on the globals that the queries in its input files name.
@@ -779,11 +818,25 @@ class Recording:
         return is_opened_by_user or self._strings.mentions_file(path)
 
 
+def _project_unless_home(checker: InputChecker) -> str:
+    """Return the project's directory, whose files count as the user's data; empty if it is ``~``.
+
+    The home directory would also include what libraries have downloaded.
+    """
+    return "" if checker.project in user_home_prefixes() else checker.project
+
+
 def _attributes_always_used_by(code: CodeType) -> Iterator[str]:
     """Yield the last part of each name such as ``cv2.imread`` that is outside of any branch."""
     for action, always_runs in analyze(code).events:
         if always_runs and isinstance(action, Use) and action.attribute_path:
             yield action.attribute_path[-1]
+
+
+def _network_paths_in(value: Any) -> set[str]:
+    """Return the strings such as ``//server/share/a.csv`` in a value, with forward slashes."""
+    names = file_names_in(plain_strings_in(value))
+    return {slashed(name) for name in names if is_remote(name)}
 
 
 def _contains_name_of_home(result: Any) -> bool:
