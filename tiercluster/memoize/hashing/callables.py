@@ -127,9 +127,10 @@ def wrapper_state(wrapper: Any) -> State:
 
 def _public_attributes(wrapper: Any) -> dict[str, Any]:
     """Return an object's public attributes, including the properties of a base written in C."""
+    cls: type = type(wrapper)
     attrs = {
         name: peek_attribute(wrapper, name)
-        for name, member in vars(native_base(type(wrapper))).items()
+        for name, member in vars(native_base(cls)).items()
         if type(member) is GetSetDescriptorType
     }
     attrs |= peek_attribute(wrapper, "__dict__", default={})
