@@ -1,7 +1,5 @@
 """A model of PyTorch counts by its weights and settings, as a global and as an argument."""
 
-import cProfile
-
 import pytest
 
 from tests.harness.process import python_output
@@ -128,8 +126,16 @@ def test_a_result_from_under_no_grad_or_autocast_is_no_hit_outside(project, call
 
 
 def test_a_layer_is_checked_in_few_steps():
-    nn = pytest.importorskip("torch").nn
-    fingerprint(model := nn.Sequential(*(nn.Linear(2, 2) for _ in range(30))))
-    with cProfile.Profile() as profile:
-        fingerprint(model)
-    assert sum(entry.callcount for entry in profile.getstats()) / len(model) < 450
+    pytest.importorskip("torch")
+    # In this process, the count would include the threads and finalizers of earlier tests.
+    program = """if True:
+        import cProfile
+        from torch import nn
+        from tiercluster.memoize.reach.reach import fingerprint
+
+        fingerprint(model := nn.Sequential(*(nn.Linear(2, 2) for _ in range(30))))
+        with cProfile.Profile() as profile:
+            fingerprint(model)
+        print(sum(entry.callcount for entry in profile.getstats()) / len(model))
+    """
+    assert 0 < float(python_output("-c", program, timeout_s=600)) < 450

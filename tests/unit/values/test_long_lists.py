@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import cProfile
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from fractions import Fraction
 from itertools import pairwise
-from pathlib import Path
 from random import Random
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -20,6 +18,7 @@ import pandas
 import pytest
 import pytz
 
+from tests.harness.call_counts import count_calls
 from tests.harness.seeds import seeds
 from tiercluster.errors import CannotWrite, SerializationError
 from tiercluster.values import converter
@@ -160,11 +159,7 @@ def test_common_rows_are_not_converted_one_by_one(
 ) -> None:
     rows = [make(number) for number in range(2000)]
     value = {str(number): row for number, row in enumerate(rows)} if as_dict else rows
-    with cProfile.Profile(builtins=False) as profile:
-        CODEC.encode_buffers(value)
-    in_python = [entry for entry in profile.getstats() if not isinstance(entry.code, str)]
-    ours = [entry for entry in in_python if "values" in Path(entry.code.co_filename).parts]
-    assert 0 < sum(entry.callcount for entry in ours) < 500
+    assert 0 < count_calls(lambda: CODEC.encode_buffers(value), in_files="/values/") < 500
 
 
 def test_a_repeated_text_in_a_table_is_stored_once() -> None:

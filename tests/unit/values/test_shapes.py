@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import cProfile
 import re
 import sqlite3
 import sys
@@ -20,6 +19,7 @@ import cbor2
 import pytest
 from pydantic import create_model
 
+from tests.harness.call_counts import count_calls
 from tiercluster import register_type
 from tiercluster.errors import CannotWrite, SerializationError
 from tiercluster.values.columns import MAX_JOINED_CHARS
@@ -207,12 +207,8 @@ def test_a_long_list_that_contains_itself_is_not_split_at_each_level() -> None:
 )
 def test_a_long_list_of_like_items_is_not_walked_in_python(row: Callable[[int], Any]) -> None:
     rows = [*map(row, range(5000))]
-    with cProfile.Profile(builtins=False) as profile:
-        found = there_and_back(rows)
-    in_python = [entry for entry in profile.getstats() if not isinstance(entry.code, str)]
-    walks = [entry for entry in in_python if re.search("converter|shape", entry.code.co_filename)]
-    assert found == rows
-    assert sum(entry.callcount for entry in walks) < 100
+    assert 0 < count_calls(lambda: there_and_back(rows), in_files="converter|shape") < 100
+    assert there_and_back(rows) == rows
 
 
 @pytest.mark.parametrize("last", [0, 255, 256, 2**16, -1, 2**31, -(2**63), 2**63, True, 1.0, None])

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable
 from itertools import pairwise
 
 import pytest
 
+from tests.harness.call_counts import count_calls
 from tests.unit.node.shard_world import key
 from tiercluster.cluster.protocol.messages import DeletePrefix, Get, Mode, Store, Touch
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
@@ -77,17 +76,6 @@ def test_a_clear_waits_for_a_slow_disk_and_leaves_no_row(
 
     node.start()
     assert node.count("persistent_entries") == 0
-
-
-def count_calls(work: Callable[[], object]) -> int:
-    """Return how many functions, also built-in ones, are called during this work."""
-    events: list[str] = []
-    sys.setprofile(lambda frame, event, argument: events.append(event))
-    try:
-        work()
-    finally:
-        sys.setprofile(None)
-    return events.count("call") + events.count("c_call")
 
 
 def test_the_first_step_of_a_clear_does_no_work_for_single_rows() -> None:
