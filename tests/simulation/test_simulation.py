@@ -63,6 +63,11 @@ def test_simultaneous_calls_do_not_inherit_from_each_other() -> None:
     run(7075)  # One function is cleared, whose call has overlapped another's.
 
 
+@pytest.mark.slow
+def test_a_value_that_arrives_before_the_ledger_has_loaded_survives_a_full_log() -> None:
+    run(840045)
+
+
 def run_kind(kind: str, seed: int) -> None:
     try:
         ClusterWorld(seed, plan=KINDS[kind][0](plan_of(seed))).run()

@@ -411,8 +411,8 @@ class Shutdown(Job):
             return 0
         if isinstance(outcome, ColdWritten):
             # The oldest blocks may have been evicted to make room for the index.
-            log = self.store.log
-            evicted_count = log.evict(min(outcome.oldest, log.end))
+            oldest_serial = min(outcome.oldest, self.store.log.end)
+            evicted_count = self.store.packed.evict_from_log(oldest_serial)
             return planned_count - evicted_count
         return planned_count
 

@@ -39,8 +39,8 @@ _LOSSES = {
     Loss.DAMAGED: "their last copies were corrupt, or their files were gone",
     Loss.GIVEN_UP: "their last copies were on a disk whose contents had to be discarded",
     Loss.EVICTED: (
-        "their last copies were evicted because a file system was full, or to make room while "
-        "replicas were being repaired or moved"
+        "their last copies were evicted because a file system was full, because a disk could not "
+        "store them in time, or to make room while replicas were being repaired or moved"
     ),
     Loss.HOLDERS_GONE: (
         "they were stored in parts, and at least one part is no longer on any member"

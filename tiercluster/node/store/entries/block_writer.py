@@ -74,7 +74,7 @@ class BlockWriter(Job):
 
         ``excess_bytes`` is how far the warm tier is above its capacity. A write to a full disk
         evicts the oldest blocks, so it may have to wait until a scan has rescued their live
-        entries.
+        entries, and the persistent ones among them have their rows.
         """
         self._budget.grow_to_fit()  # use temporary extra capacity, if any has been granted
         is_writing = self.blocks_under_way > 0
@@ -88,7 +88,9 @@ class BlockWriter(Job):
         size_bytes = sum([len(block.data) for block in batch])
         self._budget.note_write(size_bytes)
         # Check again, because a large write evicts more blocks, so the scan must be further ahead.
-        if batch and not self._log.waits_for_rescue_scan:
+        if not batch or self._log.waits_for_rescue_scan:
+            return
+        if not self._store.log_waits_for_ledger(now):
             self._send_batch(batch, size_bytes, now)
 
     def _send_batch(self, batch: list[_BlockToWrite], size_bytes: int, now: float) -> None:
@@ -122,6 +124,8 @@ class BlockWriter(Job):
         deleted, and only after the entries that are to stay have been rewritten.
         """
         if not self._is_too_large or self._log.waits_for_rescue_scan or self._is_trimming:
+            return
+        if self._store.log_waits_for_ledger(now):
             return
         if self._store.is_disk_writable and now >= self._pause_until:
             # Asking for one byte less deletes exactly the oldest segment file.
@@ -200,8 +204,9 @@ class BlockWriter(Job):
 
         if isinstance(answer, ColdWritten):
             if not was_store_emptied:
+                offset = self._log.written_bytes
                 self._count_disk_space(batch, first_serial)
-                self._move_to_log(batch, first_serial)
+                self._move_to_log(batch, first_serial, offset)
                 self._record_evictions(answer, capacity, now)
             return
 
@@ -219,18 +224,22 @@ class BlockWriter(Job):
         for serial, block in enumerate(batch, first_serial):
             self._log.occupy(serial, len(block.data))
 
-    def _move_to_log(self, batch: list[_BlockToWrite], first_serial: int) -> None:
-        """Remove written blocks from memory, and enter them in the table of the disk log."""
+    def _move_to_log(self, batch: list[_BlockToWrite], first_serial: int, offset: int) -> None:
+        """Remove written blocks from memory, and enter them in the table of the disk log.
+
+        ``offset`` is the number of bytes that had been written to the log before the batch.
+        """
         for serial, (number, data, source) in enumerate(batch, first_serial):
             self.bytes_written += len(data)
             if number in source.by_number:  # otherwise it was discarded during the write
                 block = source.remove(number)
                 self._log.add(number, serial, block)
+                self._packed.waiting.note_written(number, offset)
                 self.written += block.live.bit_count()
 
     def _record_evictions(self, answer: ColdWritten, capacity: int, now: float) -> None:
         """Account for the old blocks that the disk no longer has after a write."""
-        removed_count = self._log.evict(answer.oldest)
+        removed_count = self._packed.evict_from_log(answer.oldest)
         self._budget.note_log(answer.size_bytes)
 
         # A disk with this much room had no reason to evict, so it must have been replaced.
@@ -252,7 +261,7 @@ def _record_trim(store: EntryStore, answer: ColdWritten, end_serial: int, now: f
         return
 
     oldest_kept_serial = answer.oldest or end_serial  # 0 means that no block is left
-    evicted_count = store.log.evict(oldest_kept_serial)
+    evicted_count = store.packed.evict_from_log(oldest_kept_serial)
     store.budget.note_log(answer.size_bytes)
     store.note_evicted(evicted_count, now)
 

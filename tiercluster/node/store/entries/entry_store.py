@@ -18,7 +18,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from tiercluster.cluster.protocol.messages import MISS
-from tiercluster.cluster.protocol.routing import SLOTS
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Counters, Job
@@ -45,6 +45,7 @@ from .change_log import ChangeLog
 from .clears import Tombstones
 from .completeness import Completeness
 from .packed import PackedEntries
+from .waiting import WaitingEntry
 
 # A replica keeps an expired entry this long: a touch that came in time may still be on its way.
 REPLICA_EXPIRY_GRACE_S = 10.0
@@ -146,7 +147,7 @@ class EntryStore(Job):
         self.ledger_index = LedgerTable(self.budget, self.hashes)
         self.missing = self.ledger_index.missing  # valuable values that may have been lost
         self.parts = PartTable(self.budget)  # the files of large values
-        self.packed = PackedEntries(settings, self.log, self.hashes)
+        self.packed = PackedEntries(settings, self.log, self.hashes, self._note_waiting_entry_lost)
         self.warm = self.packed.warm
         self.hot_index = HotIndex(self.hot, self.ledger_index)
 
@@ -909,6 +910,53 @@ class EntryStore(Job):
         self.hot_index.remove(key, slot)
         return True
 
+    # --- persistent entries that wait for their rows ----------------------------------------------
+
+    def log_waits_for_ledger(self, now: float) -> bool:
+        """Return whether the log must evict nothing, until some of its oldest entries have rows.
+
+        The log does not wait for a ledger that takes no rows, as that could stop all writes.
+        """
+        if not (self.packed.waiting.count and self.ledger_index.is_open):
+            return False
+
+        first_safe_offset = self.log.written_bytes - self.log.safe_bytes
+        for entry in self.packed.waiting.written_before(first_safe_offset):
+            expires = self._expiry_while_waiting(entry)
+            if expires is not None and expires > now and not self.packed.is_dead(entry.address):
+                return True
+        return False
+
+    def _expiry_while_waiting(self, entry: WaitingEntry) -> float | None:
+        """Return the entry's expiry, or None if it is deleted, hidden or not queued for a row."""
+        slot = slot_of(entry.key)
+        if entry.key not in self.ledger_index.unpersisted_keys:
+            return None
+        if self.is_hidden_by_tombstone(entry.key, slot, entry.version):
+            return None
+
+        address, expires = self.packed.index.find(entry.key, slot) or (None, UNCHECKED)
+        if address != entry.address or expires == UNCHECKED:
+            return None
+        return expires
+
+    def _note_waiting_entry_lost(self, entry: WaitingEntry) -> None:
+        """Record that a block is gone with a persistent entry, which the other nodes still keep."""
+        expires = self._expiry_while_waiting(entry)
+        if expires is None:
+            return
+
+        slot = slot_of(entry.key)
+        self.note_lost_without_row(entry.key, slot, entry.worth, expires)
+        self.completeness.mark_incomplete((slot,))
+
+    def note_lost_without_row(self, key: bytes, slot: int, worth: int, expires: float) -> None:
+        """Have a dropped persistent entry reported as lost, unless a copy of it comes back."""
+        _, row_expiry = self.ledger_index.find(key, slot) or (None, UNCHECKED)
+        has_row = row_expiry != UNCHECKED  # a closed ledger cannot serve its rows, but keeps them
+        if key in self.ledger_index.unpersisted_keys and not has_row:
+            self.missing.note_dropped(slot, self.hashes.hash_of(key), worth, expires)
+
     # --- losses -----------------------------------------------------------------------------------
 
     def record_loss(self, slots: Iterable[int] | None, reason: str, count: int = 1) -> None:
@@ -1068,7 +1116,7 @@ class EntryStore(Job):
     def abandon_log(self) -> None:
         """Discard the disk log's entries, because the process that held their offsets has died."""
         self.record_loss(None, "tier_lost", self.log.count)
-        self.log.clear()
+        self.packed.clear_log()
 
     def abandon_ledger(self) -> None:
         """Discard the persistent entries, because their disk was emptied or is not trusted."""
@@ -1110,7 +1158,7 @@ class EntryStore(Job):
             # The cold tier has blocks that wait in memory, the log on the disk, and the ledger.
             queued_blocks = self.packed.queued_for_disk
             self.packed.drop(queued_blocks, queued_blocks.by_number)
-            self.log.clear()
+            self.packed.clear_log()
             self.abandon_ledger()
 
 

@@ -8,22 +8,27 @@ block's *masks* have one bit for each entry, and say which are alive and which h
 
 Writing or deleting a key removes its index entry, so an older value can never be found again, even
 though a block still holds it. Each block knows which of its entries are alive. An entry keeps its
-address when its block moves to disk. Persistent entries are in the ledger instead.
+address when its block moves to disk. Persistent entries are in the ledger instead, except while
+they wait for their rows (`WaitingEntries`).
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, Record
 from tiercluster.node.common.failures import Failure
 from tiercluster.node.common.tier_index import COLD, GONE, WARM, TierIndex
 from tiercluster.node.settings import NodeSettings
+from tiercluster.node.store.ledger.worths import worth_of
 from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES, KeyHashes
 from tiercluster.node.store.tables.log_table import LogTable
 from tiercluster.node.store.tables.packed_index import Leaf, PackedIndex
 from tiercluster.node.store.tiers.warm import BLOCK_BYTES, Blocks, Numbers, WarmTier
+from tiercluster.values.encodings import PERSISTENT
+
+from .waiting import WaitingEntries, WaitingEntry
 
 NO_BLOCK = 1 << 62  # higher than any block's number
 MIN_WARM_BLOCKS = 16  # the number of uncompressed blocks that even a small tier has room for
@@ -40,7 +45,13 @@ class PackedEntries:
         lowest_dropped_block: The lowest block dropped from memory since the index was last pruned.
     """
 
-    def __init__(self, settings: NodeSettings, log: LogTable, hashes: KeyHashes) -> None:
+    def __init__(
+        self,
+        settings: NodeSettings,
+        log: LogTable,
+        hashes: KeyHashes,
+        on_waiting_entry_lost: Callable[[WaitingEntry], None],
+    ) -> None:
         """Create the empty warm tier, the queue of blocks for the disk, and their shared index."""
         self.packer = Packer()
         self.block_numbers = Numbers()  # gives each new block a unique number
@@ -53,6 +64,9 @@ class PackedEntries:
         cold_block_bytes = min(BLOCK_BYTES, settings.cold.capacity_bytes // MIN_COLD_BLOCKS)
         self.queued_for_disk = Blocks(self.packer, self.block_numbers, cold_block_bytes)
         self._log = log
+
+        self.waiting = WaitingEntries()
+        self._on_waiting_entry_lost = on_waiting_entry_lost
 
         self.index = PackedIndex(self.block_numbers, hashes)
         # Cleanup that is done in the background: marking the entries of removed index sections
@@ -109,6 +123,8 @@ class PackedEntries:
         if isinstance(address, Failure):
             return address
         self.index.put(record.key, slot, address, expires, len(record.key) + len(record.value))
+        if record.flags & PERSISTENT:
+            self.waiting.add(WaitingEntry(address, record.key, record.version, worth_of(record)))
         return None
 
     def forget(self, key: bytes, slot: int) -> None:
@@ -128,6 +144,9 @@ class PackedEntries:
 
     def release(self, address: int) -> bool:
         """Mark the entry as dead in its block, and return whether it was alive."""
+        if self.waiting.count:
+            self.waiting.remove(address)
+
         block_number = address // MAX_ENTRIES
         for blocks in (self.warm.blocks, self.queued_for_disk):
             if block_number in blocks.by_number:
@@ -167,7 +186,37 @@ class PackedEntries:
         """
         existing_numbers = [number for number in numbers if number in blocks.by_number]
         self.lowest_dropped_block = min([self.lowest_dropped_block, *existing_numbers])
+        for number in existing_numbers:
+            self._lose_waiting_entries(number)
         return sum([blocks.remove(number).live.bit_count() for number in existing_numbers])
+
+    def evict_from_log(self, oldest_serial: int) -> int:
+        """Forget the log's blocks below this serial, and return how many live entries go."""
+        live_count = self._log.evict(oldest_serial)
+        self._lose_waiting_entries_of_log()
+        return live_count
+
+    def clear_log(self) -> None:
+        """Forget all blocks of the log, because it was emptied or is no longer trusted."""
+        self._log.clear()
+        self._lose_waiting_entries_of_log()
+
+    def _lose_waiting_entries_of_log(self) -> None:
+        """Report the waiting entries of the blocks that the log no longer has."""
+        log = self._log
+        while True:
+            block_number = self.waiting.oldest_block_in_log
+            if block_number is None:
+                return
+
+            position = log.position_of(block_number)
+            if position >= 0 and log.first_serial + position >= log.oldest_serial:
+                return
+            self._lose_waiting_entries(block_number)
+
+    def _lose_waiting_entries(self, block_number: int) -> None:
+        for entry in self.waiting.take_block(block_number):
+            self._on_waiting_entry_lost(entry)
 
     def take_lowest_dropped_block(self) -> int:
         """Return ``lowest_dropped_block`` and reset it, because the index is about to be pruned."""

@@ -44,6 +44,7 @@ from tiercluster.node.failover.recovery_table import Strategy
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.changes import Batch, Replication
 from tiercluster.node.store.ledger.ledger_table import MAX_LAG_BYTES
+from tiercluster.node.store.ledger.worths import worth_of
 from tiercluster.node.store.tiers.entry import Entry
 from tiercluster.node.store.tiers.eviction import PINNED_LIMIT_DIVISOR, WORK_PIN_QUEUE
 from tiercluster.values.encodings import PERSISTENT
@@ -135,6 +136,7 @@ class Tiering(Job):
         """The memory taken by the indexes of all entries outside the hot tier."""
         store = self.store
         log_bytes = self._packed.index.size_bytes + store.log.table_bytes
+        log_bytes += self._packed.waiting.size_bytes
         ranked_bytes = store.ledger_index.size_bytes + store.parts.size_bytes
         return log_bytes + ranked_bytes + self.retention.size_bytes
 
@@ -413,6 +415,8 @@ class Tiering(Job):
         is_moved = self._put_in_first_tier(record, slot, expires, now, target_tiers) != GONE
         if not is_moved:
             self._record_dropped(record, slot, now)
+            if record.flags & PERSISTENT:
+                self.store.note_lost_without_row(record.key, slot, worth_of(record), expires)
         return is_moved
 
     def _put_in_first_tier(

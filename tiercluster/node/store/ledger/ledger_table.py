@@ -681,9 +681,13 @@ class LedgerTable:
         )
         return last if last > self.durable_commit else 0
 
-    def forget(self, key: bytes, slot: int) -> None:
-        """Delete the key's row, because the key was overwritten or deleted."""
-        if self.missing.slots:
+    def forget(self, key: bytes, slot: int, *, was_deferred: bool = False) -> None:
+        """Delete the key's row, because the key was overwritten or deleted.
+
+        ``was_deferred`` says that the change happened earlier. If the key's value has been lost
+        since then, it is still missing.
+        """
+        if self.missing.slots and not was_deferred:
             self.missing.note_changed(key, slot)
         if self.unloaded_slots or self.discarded_rows:
             self._note_unindexed_change(key, slot, None)
@@ -1183,7 +1187,7 @@ class LedgerTable:
         for key, expires in self.deferred_changes.pop(slot, {}).items():
             self._deferred_count -= 1
             if expires is None:
-                self.forget(key, slot)
+                self.forget(key, slot, was_deferred=True)
             else:
                 self.set_expiry(key, slot, expires)
 

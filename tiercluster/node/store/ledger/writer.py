@@ -1140,8 +1140,10 @@ class LedgerWriter(Job):
             return
 
         # If the entries have piled up during an outage of the disk, catch up slowly, so that
-        # clients come first. After a mere burst of writes, or before a stop, go at full speed.
-        is_throttled = self._has_backlog and not self.store.is_frozen_for_shutdown
+        # clients come first. After a mere burst of writes, before a stop, or if the log is waiting
+        # for these rows, go at full speed.
+        is_urgent = self.store.is_frozen_for_shutdown or self.store.log_waits_for_ledger(now)
+        is_throttled = self._has_backlog and not is_urgent
         if is_throttled and not self._unpersisted_throttle.allows(now):
             return
         if is_throttled:

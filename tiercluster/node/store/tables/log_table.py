@@ -43,6 +43,7 @@ class LogTable:
         rescue_scan_serial: The next block to scan for entries to save from eviction
             (`SecondChance`); between ``oldest_serial`` and `end`.
         ahead_bytes: The size of the blocks from the rescue scan on.
+        written_bytes: The size of all blocks that this process has written.
         count: The number of live entries.
         has_discarded_blocks: Whether the store may still have blocks from before `clear`.
         live_masks: For each block, a bit for each entry that is alive.
@@ -62,6 +63,7 @@ class LogTable:
         self.oldest_serial = 1  # of the oldest block that has not been evicted
         self.rescue_scan_serial = 1  # the next block to scan for entries to save from eviction
         self.ahead_bytes = 0  # the size of the blocks from the rescue scan on
+        self.written_bytes = 0
         self.count = 0  # the number of live entries
         self.has_discarded_blocks = False  # the disk may still have blocks from before `clear`
 
@@ -160,6 +162,7 @@ class LogTable:
         """
         self.disk_bytes[serial - self.first_serial] = HEADER_BYTES + size_bytes
         self.ahead_bytes += HEADER_BYTES + size_bytes
+        self.written_bytes += HEADER_BYTES + size_bytes
 
     def add(self, number: int, serial: int, block: Block) -> None:
         """Record a block that has been written to the disk, with its live entries.
@@ -384,13 +387,23 @@ class LogTable:
     @property
     def bytes_due_for_scan(self) -> int:
         """The bytes of old blocks to scan for entries worth saving, before writes evict them."""
-        # The scan must stay ahead by one write and one segment, because the disk evicts a whole
-        # segment at a time. Old segments keep their size when the log's limit is lowered, so they
-        # may be much larger than new ones.
+        return self.ahead_bytes + self._lead_bytes - self._budget.log_limit_bytes
+
+    @property
+    def safe_bytes(self) -> int:
+        """The bytes of the newest blocks, which neither the next write nor a trim will evict."""
+        budget = self._budget
+        return min(budget.log_target, budget.log_limit_bytes) - self._lead_bytes
+
+    @property
+    def _lead_bytes(self) -> int:
+        """An upper bound on the bytes that one write to a full log evicts."""
+        # That is one write and one segment, because the disk evicts a whole segment at a time. Old
+        # segments keep their size when the log's limit is lowered, so they may be much larger than
+        # new ones.
         budget = self._budget
         margin = self._margin_bytes
-        lead_bytes = max(margin, budget.next_write_bytes) + max(margin, budget.old_segment_bytes)
-        return self.ahead_bytes + lead_bytes - budget.log_limit_bytes
+        return max(margin, budget.next_write_bytes) + max(margin, budget.old_segment_bytes)
 
     def has_room(self, size_bytes: int) -> bool:
         """Return whether ``size_bytes`` more live data fit in MAX_LIVE_SHARE of the log's limit."""

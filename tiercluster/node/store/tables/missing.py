@@ -29,6 +29,7 @@ from .key_hashes import ALL_KEY_HASHES, IN_NAMESPACE_BITS, KeyHashes
 from .packed_index import PackedIndex
 
 MAX_MISSING = 2**18  # parts, and evicted keys; further ones are not counted if they are lost
+MAX_DROPPED_PER_SLOT = 256  # entries that were dropped without a row; further ones are not counted
 COPY_ATTRIBUTION_S = 5.0  # how long evictions are attributed to an incoming copy
 
 
@@ -53,8 +54,8 @@ class Missing:
     """Tracks the valuable values that this disk has lost, until it is known if other copies exist.
 
     Attributes:
-        slots: By slot, the rows that were damaged, not restored, or discarded with
-            their ledger.
+        slots: By slot, the rows that were damaged, not restored, discarded with their ledger, or
+            dropped before they were written.
         evicted: By key, the expiries of the entries that `count_eviction` found forced out.
         parts: The missing parts of large values, each with the cause.
         ordinary_evictions: The number of valuable values that ordinary writes have evicted
@@ -85,6 +86,12 @@ class Missing:
         """Record a row as missing, if it is valuable."""
         if is_valuable(band_of_worth(worth)):
             self.slots[slot].by_key_hash[key_hash] = cause, expires
+
+    def note_dropped(self, slot: int, key_hash: int, worth: int, expires: float) -> None:
+        """Record an entry as missing that was dropped while it waited for its row."""
+        missing_rows = self.slots.get(slot)
+        if missing_rows is None or len(missing_rows.by_key_hash) < MAX_DROPPED_PER_SLOT:
+            self.note_row(slot, key_hash, worth, expires, Loss.EVICTED)
 
     def note_discarded_ledger(self, index: PackedIndex, worths: RowWorths) -> None:
         """Record all entries of a discarded ledger as missing.

@@ -75,7 +75,7 @@ class Node(CoreWorld):
             self.step(mishap)
             self.now += REOPEN_S
             self.tick()
-        self._run_disk()
+        self.run_disk()
         ready = next(report for report in self.reports if isinstance(report, ColdReady))
         if before:
             self.commit(AwaitDisks, known_version=self.state.map.version)
@@ -124,7 +124,7 @@ class Node(CoreWorld):
             if self.is_disk_working:
                 self.step(ColdActivity(0.1, moved_bytes=10**7))
             self.tick()
-            self._run_disk()
+            self.run_disk()
             self._propose()
 
     def _propose(self) -> None:
@@ -138,7 +138,7 @@ class Node(CoreWorld):
         self.hanging.append(command)
         return True
 
-    def _run_disk(self) -> None:
+    def run_disk(self) -> None:
         while due := [command for command in self.hanging if not isinstance(command, self.hangs)]:
             self.hanging.remove(command := due[0])
             is_first = isinstance(command, ColdOpen) and not command.wipe
@@ -147,7 +147,7 @@ class Node(CoreWorld):
 
     def resume(self) -> None:
         self.hangs = ()
-        self._run_disk()
+        self.run_disk()
 
     # --- requests ---------------------------------------------------------------------------------
 
@@ -164,9 +164,9 @@ class Node(CoreWorld):
             request = replace(request, retry=True, prior=prior, began_ms=int(self.now * 1000))
         self.last_request = request
         self.step(Requested(b"me", request))
-        self._run_disk()
+        self.run_disk()
         self.flush()
-        self._run_disk()
+        self.run_disk()
         return rid
 
     def status(self, rid: int) -> Status | None:
