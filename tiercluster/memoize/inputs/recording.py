@@ -33,6 +33,7 @@ from .earlier_runs import SETTINGS_FILES
 from .file_rules import FileInput, FileRules
 from .files import ABSENT, is_specific_path, path_and_parents
 from .input_checks import InputChecker
+from .kept_files import forget_new_files, record_kept_files
 from .named_files import CallStrings
 from .names_in_files import MAX_SETTINGS_BYTES, SETTINGS_SUFFIXES, find_paths_named_in, read_text
 from .native_readers import native_readers_among
@@ -91,6 +92,7 @@ class Recording:
         self._files_in_key = files_in_key
 
         self._recall_settings_files()
+        self._outdated_in_libraries = record_kept_files(watch, strings)
 
         self._rules = FileRules(watch, strings, _project_unless_home(checker), files_in_key)
         self._files = self._rules.files  # shared with the rules, which fill it in later
@@ -118,6 +120,7 @@ class Recording:
         """
         try:
             self._find_input_files(result)
+            forget_new_files(self._watch, is_worth_keeping=self._is_input_that_call_does_not_name)
             self._record_globals_named_in_files()
             if self._files:
                 self._read_file_states()
@@ -134,6 +137,11 @@ class Recording:
             names_in_views = list(databases.names_in_views(self._database_names()))
             self._rules.add_indirectly_named(names_in_views)
         self._rules.add_existence_checks()
+
+    def _is_input_that_call_does_not_name(self, path: str, name: str) -> bool:
+        """Return whether a file is an input that later runs would miss if they did not open it."""
+        is_named = path in map(self._path_of, self._rules.named)
+        return path in self._files and not is_named and not self._strings.directory_above(name)
 
     def _record_hidden_inputs(self) -> None:
         """Note the inputs whose changes cannot be detected, such as a huge folder."""
@@ -630,6 +638,14 @@ class Recording:
         """Yield a reason and a remedy for each group of files whose changes would go unnoticed."""
         yield from self._find_too_many_files()
         yield from self._find_started_programs()
+
+        for path, name in sorted(self._outdated_in_libraries.items()):
+            if path in self._files:
+                yield HiddenInput(
+                    f"a library has loaded {name}, and may still use what was in it before an edit",
+                    "Restart the program, unless the result does not depend on that file",
+                    name=os_path.basename(name),
+                )
 
     def _find_too_many_files(self) -> Iterator[HiddenInput]:
         """Yield a hidden input for each folder, or else the whole run, that has too many files."""

@@ -37,12 +37,14 @@ def collect_call_strings(
     has_unknown_objects = any(map(_has_skipped_objects, analyses))
     variable_values = _read_variables(analyses)
     identities = _content_ids(call, variable_values)
+    identifiers = {name for analysis in analyses for name in analysis.names.identifiers}
+    submodules = {module for module in call.library_modules if "." in module}
 
     return CallStrings(
         # From the code:
         function_code=getattr(innermost(function), "__code__", None),
         code_objects=_code_objects_in(analyses),
-        libraries={name for analysis in analyses for name in analysis.names.identifiers},
+        libraries=identifiers | submodules,
         packages=call.library_packages,
         has_unknown_objects=has_unknown_objects,
         identifiers={name for analysis in analyses for name in analysis.names.read},
