@@ -19,6 +19,9 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
+      - uses: actions/setup-python@v5
+        with:
+          python-version-file: .python-version
       - id: list
         env:
           BEFORE: ${{ github.event.before }}  # empty unless this is a push
@@ -66,6 +69,9 @@ jobs:
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version-file: .python-version
       - run: truncate -s 0 constraints.txt
       - run: ./dev test
 
