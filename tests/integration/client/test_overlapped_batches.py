@@ -9,9 +9,12 @@ from typing import Any
 import pytest
 
 from tests.harness.cluster import wait_until
+from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
+from tiercluster.cluster.protocol import round_trip
 from tiercluster.cluster.session.session import Session
+from tiercluster.common.clock import monotonic
 from tiercluster.memoize.calls import batches, results
 from tiercluster.memoize.catalog.records import MAX_UNSAMPLED_ROWS
 from tiercluster.operations.operations import FillOp, Operation, PeekOp
@@ -20,7 +23,7 @@ from tiercluster.values.keys import namespaced_key
 BATCH_SIZE = MAX_UNSAMPLED_ROWS + 8
 ITEMS = list(range(6 * BATCH_SIZE))
 FOURTH_BATCH = 3 * BATCH_SIZE  # its first item
-TIMEOUT_S = 2.0
+SHORT_TIMEOUT_S = 2.0
 
 
 class Script:
@@ -37,9 +40,30 @@ def double(items: list[int]) -> list[int]:
     return [2 * item for item in items]
 
 
+def has_greeted_all_nodes(session: Session) -> bool:
+    session.pump(monotonic())
+    links = session.members.by_node.values()
+    return len(links) == 3 and all(link.offset_ms is not None for link in links)
+
+
 @pytest.fixture
-def client(triple: ServedCluster) -> Iterator[Client]:
-    with Client(triple.address, timeout=TIMEOUT_S) as client:
+def client(
+    triple: ServedCluster, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Client]:
+    """A client whose writes return early whenever they may, however busy the machine is.
+
+    A write does so only if all its nodes are near, and have answered the session's greeting.
+    """
+    run = Session.run
+
+    def run_once_greeted(session: Session, operation: Operation, timeout: float) -> Any:
+        if operation.may_return_early and operation.in_flight is None:
+            wait_until(lambda: has_greeted_all_nodes(session), "the greetings", poll_s=0.001)
+        return run(session, operation, timeout)
+
+    monkeypatch.setattr(Session, "run", run_once_greeted)
+    monkeypatch.setattr(round_trip, "LAN_S", WAIT_TIMEOUT_S)  # no pause makes a node seem far
+    with Client(triple.address, timeout=getattr(request, "param", WAIT_TIMEOUT_S)) as client:
         yield client
 
 
@@ -54,11 +78,7 @@ def cached(client: Client, monkeypatch: pytest.MonkeyPatch) -> Any:
 
     Script.computed = []
     Script.before_fourth_batch = lambda: None
-    cached = client.batched(batch_size=BATCH_SIZE, untracked=["Script"], watch=False)(double)
-
-    cached([-1 - item for item in ITEMS])  # Only a request on an open connection returns early.
-    Script.computed = []
-    return cached
+    return client.batched(batch_size=BATCH_SIZE, untracked=["Script"], watch=False)(double)
 
 
 def recomputed(cached: Any) -> list[int]:
@@ -146,10 +166,11 @@ def test_an_invalidation_wins_over_both_batches(cached: Any) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("client", [SHORT_TIMEOUT_S], indirect=True)
 def test_the_next_batch_may_take_longer_than_the_timeout(
     cached: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    Script.before_fourth_batch = lambda: time.sleep(1.5 * TIMEOUT_S)
+    Script.before_fourth_batch = lambda: time.sleep(1.5 * SHORT_TIMEOUT_S)
     cached(ITEMS)
     assert recomputed(cached) == []
     assert not caplog.records
