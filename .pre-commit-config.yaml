@@ -2,8 +2,8 @@
 repos:
   - repo: local
     hooks:
-      - id: check
-        name: format, lint, types, import contracts
-        entry: ./dev check
+      - id: lint
+        name: format, lint, types
+        entry: ./dev lint
         language: system
         pass_filenames: false

@@ -22,6 +22,16 @@ jobs:
           python-version: ${{ matrix.python }}
       - run: ./dev test
 
+  types:  # ./dev test checks the types for Linux only
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version-file: .python-version
+      - run: ./dev pytest -m slow tests/gates/test_tools.py
+
   windows:  # nodes do not run there, so the tests use a cluster in memory
     runs-on: windows-latest
     timeout-minutes: 30
