@@ -21,6 +21,7 @@ from .stages import GATES, LISTED_SKIPS, MERGE, STAGES, Stage
 
 FINE = (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED)
 PROGRESS_EVERY_S = 30
+STAGES_PER_CORE = 2  # many tests wait for other processes
 
 
 def main() -> int:
@@ -101,7 +102,7 @@ class Run:
     def _side_by_side(self, options_by_name: dict[str, list[str]]) -> list[str]:
         for name in options_by_name:
             print(f"running {name}", flush=True)
-        with ThreadPoolExecutor(len(MERGE)) as pool:
+        with ThreadPoolExecutor(STAGES_PER_CORE * (os.process_cpu_count() or 1)) as pool:
             futures = [pool.submit(self._pytest, *named) for named in options_by_name.items()]
             while wait(futures, PROGRESS_EVERY_S).not_done:
                 print(f"  so far {journal.tally(journal.read(self.journal))}", flush=True)

@@ -60,9 +60,19 @@ def _rows(test: str, *rows: str) -> list[str]:
     return [f"{test}[{row}]" for row in rows]
 
 
-# These run side by side, each in one process, so that every file is imported only once.
+def _function_tests(initials: str) -> tuple[str, ...]:
+    return tuple(f"unit/memoize/test_{initial}" for initial in initials)
+
+
+# These run side by side, each in one process, so that every file is imported only once. The longest
+# come first. The tests of cached functions are divided because many of them examine all modules of
+# the user that are loaded, and each test file is such a module.
 MERGE = [
     Stage("quick-node", ("unit/node/", "simulation/"), Marks.QUICK),
+    Stage("quick-tools", ("gates/",), Marks.QUICK),
+    Stage("quick-functions-1", _function_tests("abc"), Marks.QUICK),
+    Stage("quick-functions-2", _function_tests("dfghil"), Marks.QUICK),
+    Stage("quick-functions-3", ("unit/memoize/",), Marks.QUICK),
     Stage("quick-unit", ("unit/",), Marks.QUICK),
     Stage(
         "quick-client",

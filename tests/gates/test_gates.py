@@ -39,7 +39,9 @@ def test_each_prefix_names_a_file_or_folder_and_belongs_to_one_stage() -> None:
     assert len(prefixes) == len(set(prefixes))
     assert {(marks, "") for marks in Marks} <= set(prefixes)
     for _, prefix in prefixes:
-        assert (ROOT / "tests" / prefix.partition("::")[0]).exists()
+        path = ROOT / "tests" / prefix.partition("::")[0]
+        is_initial = path.name[:-1] == "test_"  # stands for all files that begin with this letter
+        assert any(path.parent.glob(f"{path.name}*.py")) if is_initial else path.exists()
 
 
 @pytest.mark.parametrize(
