@@ -8,6 +8,8 @@ import sys
 import tomllib
 from pathlib import Path
 
+import pytest
+
 from tests import ROOT
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.engine import ShardEngine
@@ -46,6 +48,7 @@ def use(completeness: Completeness, other: Other) -> None:
 """
 
 
+@pytest.mark.slow
 def test_only_changes_from_another_module_fail_the_check(tmp_path: Path) -> None:
     folder = tmp_path / "tiercluster" / "node" / "store"
     folder.mkdir(parents=True)

@@ -59,6 +59,7 @@ def test_a_cluster_keeps_its_promises(seed: int) -> None:
     run(seed)
 
 
+@pytest.mark.slow
 def test_simultaneous_calls_do_not_inherit_from_each_other() -> None:
     run(7075)  # One function is cleared, whose call has overlapped another's.
 

@@ -153,6 +153,7 @@ class Program:
             before = cached
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(1, 50))
 def test_random_edits_of_modules(
     seed: int,

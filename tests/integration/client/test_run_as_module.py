@@ -76,6 +76,7 @@ def test_a_job_and_a_service_share_results(
     assert count_runs(tmp_path, *JOB) == 1
 
 
+@pytest.mark.slow
 def test_a_function_that_reads_the_modules_name_has_a_result_for_each_name(tmp_path: Path) -> None:
     module = tmp_path / "shop/embed.py"
     module.parent.mkdir()

@@ -158,6 +158,7 @@ def test_the_event_loop_neither_compresses_nor_decompresses(
     assert all(used and threading.get_ident() not in used for used in threads.values())
 
 
+@pytest.mark.slow
 def test_an_archive_keeps_values_compressed_for_either_store(
     server: ClusterUnderTest, cache: Client, tmp_path: Path
 ) -> None:

@@ -146,6 +146,7 @@ def test_a_saved_run_replaces_only_its_own_block(
     assert files[page].endswith(f"Measured today.\n\n<!-- end -->{other}")
 
 
+@pytest.mark.slow
 def test_the_mean_of_real_results_leaves_out_random_numbers() -> None:
     from benchmarks import links
 

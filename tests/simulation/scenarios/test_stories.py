@@ -44,6 +44,7 @@ def client_results(results: list[str]) -> list[str]:
     return [result for result in results if result.startswith(("$ get ", "$ increment "))]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_a_story_happens_as_it_is_told(page: Path) -> None:
     told = page.read_text()
@@ -62,6 +63,7 @@ def test_a_story_gives_the_same_results_with_other_seeds(invariant: Invariant, s
     assert results_of(story, seed) == results_in(story)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", seeds(quick=1, total=SEED_COUNT, first=USUAL_SEED))
 @pytest.mark.parametrize("invariant", INVARIANTS, ids=lambda invariant: invariant.name)
 def test_a_story_catches_its_planted_bug(invariant: Invariant, seed: int) -> None:

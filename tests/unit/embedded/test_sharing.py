@@ -288,6 +288,7 @@ def test_the_log_seldom_grows_between_two_syncs(place: Path) -> None:
         assert recovered.get("9") == 9
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("change", ["cache.delete('row:1')", "cache.touch('row:1', 0)"])
 @pytest.mark.parametrize("is_elsewhere", [False, True])
 def test_a_change_during_a_batch_wins_over_the_claim_that_the_process_remembers(

@@ -63,6 +63,7 @@ def apply_in_two_wordings(state: MapState, commands: list[Command], text: str) -
     return state
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(STARTS, plans)
 def test_rewording_changes_nothing_else_in_any_history(state: MapState, plan: Plan) -> None:

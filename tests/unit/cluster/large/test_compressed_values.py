@@ -86,6 +86,7 @@ WRITES: dict[str, Callable[[Nodes, bytes], object]] = {
 }
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("write", WRITES)
 def test_every_write_compresses_and_reports_both_sizes(nodes: Nodes, write: str, size: int) -> None:
@@ -103,6 +104,7 @@ def test_every_write_compresses_and_reports_both_sizes(nodes: Nodes, write: str,
     assert value_sizes(peek.heads[0], peek.sizes[0]) == (size, description.stored_bytes)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("size", SIZES)
 def test_data_that_does_not_shrink_is_stored_as_it_is(nodes: Nodes, size: int) -> None:
     assert nodes.set("k", noise(1, size))
@@ -110,6 +112,7 @@ def test_data_that_does_not_shrink_is_stored_as_it_is(nodes: Nodes, size: int) -
     assert nodes.get("k") == noise(1, size)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("size", SIZES)
 def test_an_open_file_seeks_in_a_compressed_value(nodes: Nodes, size: int) -> None:
     data, random = mixed(2, size), Random(size)
@@ -225,6 +228,7 @@ def test_a_damaged_entry_is_an_error_that_spares_the_rest_of_a_batch(nodes: Node
     assert results == {"other": 1}
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("declared", [1, 30 * PIECE - 1, 30 * PIECE + 1, 31 * PIECE])
 def test_a_large_value_must_have_the_size_that_it_declares(nodes: Nodes, declared: int) -> None:
     assert nodes.set("k", prose(1, 30 * PIECE))

@@ -40,6 +40,7 @@ def restore(node: Node) -> list[bytes | None]:
     return [*map(node.get, NAMES)]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("change", ["delete", "touch", "prefix", "pattern"])
 def test_a_row_that_changes_while_it_is_suspended_never_returns(node: Node, change: str) -> None:
     match change:

@@ -74,6 +74,7 @@ def test_merged_reads_never_wait_for_a_file(three: Nodes, key: str) -> None:
     assert sizes(three, key, at_once=True) == (LEFT_OUT,)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("trouble", ["no file", "error", "no memory", "no place"])
 def test_an_owner_in_trouble_leaves_the_read_to_a_replica(
     three: Nodes, key: str, trouble: str, monkeypatch: pytest.MonkeyPatch

@@ -363,6 +363,7 @@ def report_eviction(nodes: Nodes, to: str, value_id: bytes, limit_bytes: int) ->
     nodes.cluster[to].ask(DropValues((value_id,), is_final=False, limit_bytes=limit_bytes))
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("limit_bytes", [MiB, 64 * MiB], ids=["similar", "larger"])
 def test_a_full_disk_that_repeats_an_eviction_removes_only_its_own_copy(
     make: Make, limit_bytes: int
