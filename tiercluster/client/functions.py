@@ -348,11 +348,15 @@ class _CachedBase(Tracked):
         identity = self.__wrapped__, self._bound_args, caching.key, caching.version
 
         # A caller's result inherits these when it is stored, so one from before must not match.
+        return (*identity, *self._options_for_callers())
+
+    def _options_for_callers(self) -> tuple[object, ...]:
+        _client, _function, caching = self.__made_of__()
         ttl_s = None if caching.ttl is DEFAULT else seconds(caching.ttl)
         depends_on = self._tracking().depends_on
         has_varying_dependencies = depends_on is not None and bool(depends_on.arguments)
         inherited = ttl_s, tuple(caching.tags), has_varying_dependencies
-        return (*identity, *inherited) if any(inherited) else identity
+        return inherited if any(inherited) else ()
 
     def _tracking(self) -> Tracking:
         return self._runner.calls.tracking

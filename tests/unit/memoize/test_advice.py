@@ -22,6 +22,7 @@ from tiercluster import Client, constant
 from tiercluster.common.clock import monotonic
 from tiercluster.common.recent import Recent
 from tiercluster.memoize import caveats
+from tiercluster.memoize.calls import history
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.memoize.calls.single_flight import SINGLE_FLIGHT_LOCK_S
 
@@ -359,14 +360,20 @@ def test_either_option_ends_the_doubt_about_an_argument_of_a_batch(
     assert_silent_hit(project, caplog, fill(source, options=f"{option}=['ys']"))
 
 
-def test_untracked_keeps_a_result_from_before_an_upgrade(project: Project, caplog: Log) -> None:
+def test_untracked_keeps_a_result_from_before_an_upgrade(
+    project: Project, caplog: Log, monkeypatch: Patch
+) -> None:
     def runs_with(version: int, options: str = "") -> int:
         files = {"scoring.py": "N = 1", f"scoring-{version}.dist-info/RECORD": "scoring.py,,\n"}
         app = project.load(program("import scoring", "return scoring.N", options), files)
         app.f()
         return len(app.RUNS)
 
-    assert (runs_with(1), runs_with(2), advised(caplog, "package:scoring")) == (1, 1, {"untracked"})
+    # The results of release 0.2 have no history, so there is no `keep` command for them.
+    with monkeypatch.context() as patch:
+        patch.setattr(history, "MAX_RECORDED_CODES", 0)
+        assert runs_with(1) == 1
+    assert (runs_with(2), advised(caplog, "package:scoring")) == (1, {"untracked"})
     assert (runs_with(3, "untracked=['package:scoring']"), caplog.messages) == (0, [])
 
 

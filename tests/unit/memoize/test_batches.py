@@ -56,8 +56,8 @@ def test_only_missing_items_are_computed_once_each_and_the_order_stays(memory: M
 
 
 @pytest.mark.parametrize("tags", [(), ["all"], ["item:{items}"]])
-def test_a_batch_takes_as_many_requests_as_one_item(memory: Memory, tags: Any) -> None:
-    one, many = Batched(memory, tags=tags), Batched(memory, size=30, version=1, tags=tags)
+def test_a_batch_takes_as_many_requests_as_one_item(tags: Any) -> None:
+    one, many = Batched(Memory(), tags=tags), Batched(Memory(), size=30, tags=tags)
     one([-1])
     count = len(one.sent())
     many(range(30))

@@ -17,6 +17,7 @@ from tiercluster.memoize.hashing import secrets
 from tiercluster.memoize.inputs import secret_hashes
 from tiercluster.memoize.inputs.input_checks import DEFAULT_CHECKER
 from tiercluster.memoize.inputs.traces import Input, Kind, Libraries, Root, Trace, unpack_trace
+from tiercluster.memoize.keys import library_versions
 from tiercluster.memoize.reach import packages
 from tiercluster.operations.operations import GetOp
 
@@ -125,7 +126,7 @@ def test_an_upgrade_is_a_miss_that_keeps_the_old_result(
     upgraded = installed(project, 2, app).f
     assert [upgraded(), upgraded()] == [2, 2]
     assert caplog.messages
-    assert all(UPGRADE in text and "['package:scoring']" in text for text in caplog.messages)
+    assert all(UPGRADE in text and "tiercluster keep " in text for text in caplog.messages)
 
     monkeypatch.setenv("TIERCLUSTER_CACHED", "only")
     assert installed(project, 1, app).f() == 1
@@ -165,6 +166,52 @@ def test_an_upgrade_of_what_a_library_requires_is_a_miss(project: Project) -> No
     assert load(1)() == 1
     assert "kernels" in str(load(2).explain())
     assert load(2)() == 2
+
+
+def with_optional_kernels(
+    project: Project, version: int, app: str = PLAIN, *, imports: bool = False, extra_file: str = ""
+) -> Any:
+    """Load a program whose library requires another, which it may import while it runs."""
+    files = {
+        "ranking.py": f"""
+            def score():
+                if {imports}:
+                    import kernels
+                return {version}
+        """,
+        "ranking-1.0.dist-info/RECORD": "ranking.py,,\n",
+        "ranking-1.0.dist-info/METADATA": "Name: ranking\nRequires-Dist: py-kernels\n",
+        "kernels.py": "",
+        f"py_kernels-{version}.0.dist-info/RECORD": f"kernels.py,,\n{extra_file},,\n",
+    }
+    return project.load(app.replace("scoring", "ranking"), files)
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({}, 1),
+        ({"extra_file": "kernels.libs/libblas.so.3"}, 1),
+        ({"extra_file": "kernels/lib/libblas.so.3"}, 2),
+        ({"imports": True}, 2),
+    ],
+)
+def test_a_requirement_counts_only_if_the_run_may_have_used_it(
+    project: Project, monkeypatch: Patch, options: dict[str, Any], expected: int
+) -> None:
+    monkeypatch.setattr(library_versions, "_behind_hits", set())
+    assert with_optional_kernels(project, 1, **options).f() == 1
+    assert with_optional_kernels(project, 2, **options).f() == expected
+
+
+def test_a_caller_depends_on_the_requirements_behind_a_hit(
+    project: Project, monkeypatch: Patch
+) -> None:
+    monkeypatch.setattr(library_versions, "_behind_hits", set())
+    with_optional_kernels(project, 1, NESTED, imports=True).inner()
+    assert with_optional_kernels(project, 1, NESTED, imports=True).f() == 1
+    assert "kernels" not in sys.modules
+    assert with_optional_kernels(project, 2, NESTED, imports=True).f() == 2
 
 
 def test_the_libraries_of_a_large_package_count(

@@ -41,10 +41,11 @@ from tiercluster.errors import (
 )
 from tiercluster.memoize.calls import variants
 from tiercluster.memoize.calls.claims import MAX_ATTACHED_BYTES
-from tiercluster.memoize.catalog import entry_keys
+from tiercluster.memoize.catalog import entry_keys, revisions
 from tiercluster.memoize.catalog.entries import api_for
 from tiercluster.memoize.catalog.exported import attachment_of
 from tiercluster.memoize.catalog.records import Record, parse_entry
+from tiercluster.memoize.catalog.revisions import KeptList
 from tiercluster.memoize.catalog.stored import peek_results
 from tiercluster.memoize.inputs import traces
 from tiercluster.memoize.inputs.traces import SIGNATURE_BYTES
@@ -515,6 +516,13 @@ class Importer:
         write = OnceStoreOp(Mode.ADD, keys, values, bytes(flags), None)
         write.ttls = [note.retention.remaining_ttl_s for note in notes]
         yield write
+
+        # If both the archive and this cache have kept changes of a function, all of them apply.
+        for key, value, version in zip(keys, values, write.versions, strict=True):
+            if not version and entry_keys.is_key_of_kept_changes(key):
+                imported = revisions.parse(KeptList, value)
+                merge = partial(KeptList.with_changes, added=imported.changes)
+                yield from revisions.update(KeptList, key, merge)
 
     def _attach_metadata(self, api: Api, items: Sequence[_ImportItem]) -> Procedure[None]:
         """Give each item the metadata to store with it, including a token for each of its tags.

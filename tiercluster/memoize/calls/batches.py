@@ -16,6 +16,7 @@ environments. See docs/design/calls.md#batches.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
@@ -540,22 +541,28 @@ class BatchedCalls(CachedCalls):
 
     def _find_hits(self, batch: Batch, item_calls: list[Call]) -> Procedure[list[Hit | None]]:
         """Return the stored result that each item would get, or None if it would miss."""
-        hits = []
-        for call in item_calls:
-            hits.append((yield from self._explainer.find_hit(call)))
+        hits: list[Hit | None] = [None] * len(item_calls)
+        yield from self._find_remaining_hits(item_calls, hits)
 
         # A script may have stored some of the results before its project was renamed.
-        former_functions = yield from self._find_under_former_names()
-        for former in former_functions:
-            yield from former._find_remaining_hits(batch, hits)
+        for former in (yield from self._find_under_former_names()):
+            former_keys = yield from former._derive_keys(batch)
+            yield from former._find_remaining_hits(former_keys.item_calls, hits)
         return hits
 
-    def _find_remaining_hits(self, batch: Batch, hits: list[Hit | None]) -> Procedure[None]:
-        """Replace each None in ``hits`` with that item's stored result, if there is one."""
-        keys = yield from self._derive_keys(batch)
-        for index, call in enumerate(keys.item_calls):
-            if hits[index] is None:
-                hits[index] = yield from self._explainer.find_hit(call)
+    def _find_remaining_hits(
+        self, item_calls: list[Call], hits: list[Hit | None]
+    ) -> Procedure[None]:
+        """Replace each None in ``hits`` with that item's own or kept result, if there is one."""
+        history = self._history
+        if history is not None:
+            yield from history.read()
+
+        for index, call in enumerate(item_calls):
+            candidates = history.with_kept_keys(call) if history else [call]
+            for candidate in candidates:
+                if hits[index] is None:
+                    hits[index] = yield from self._explainer.find_hit(candidate)
 
     def _explain_misses(
         self, batch: Batch, keys: _BatchKeys, missing_indexes: list[int]
@@ -581,7 +588,8 @@ class BatchedCalls(CachedCalls):
         """Explain why one item would miss, and append a summary of the whole batch."""
         explanation = yield from self._explainer.explain_miss(call)
         detail = f"{explanation.detail}; {summary}" if explanation.detail else summary
-        return replace(explanation, detail=detail, inputs=list_inputs(call, packed_trace=b""))
+        miss = replace(explanation, detail=detail, inputs=list_inputs(call, packed_trace=b""))
+        return (yield from self._with_keep_command(miss, call))
 
     # --- keys -------------------------------------------------------------------------------------
 
@@ -882,8 +890,9 @@ class BatchedCalls(CachedCalls):
     def _prepare_refresh(self, batch: Batch, keys: _BatchKeys) -> Procedure[_Lookup]:
         """Treat all items as missing, and delete the old results that would not be overwritten.
 
-        Those are the results from before the script's project was renamed, which have other keys.
+        Those are the results from before a kept change, or a renaming of the script's project.
         """
+        yield from self._delete_kept_results(keys.item_calls)
         args, kwargs = batch.arguments()
         yield from self._invalidate_under_former_names(args, kwargs)
         return _Lookup(keys.shared_call, keys.item_calls, cached_rows={})
@@ -911,8 +920,13 @@ class BatchedCalls(CachedCalls):
 
         has_misses = len(cached_rows) < len(distinct_calls)
         if has_misses:
-            yield from self._try_deriving_key(self._add_rows_from_former_names(batch, lookup))
-            self._report_misses(lookup)
+            yield from self._try_deriving_key(self._add_rows_of_earlier_keys(batch, lookup))
+
+            missed = [call for call in distinct_calls if call.key not in cached_rows]
+            if missed:
+                yield from self._announce_changes(missed)
+            if not cached_rows:
+                self._count_miss(lookup.shared_call)
 
         yield from self._log_lookup(distinct_calls, lookup.cached_rows)
         return lookup
@@ -928,43 +942,40 @@ class BatchedCalls(CachedCalls):
             first_miss = next(missing_calls, None)
         yield from self._log.batch(hit_count, miss_count, first_miss)
 
-    def _add_rows_from_former_names(self, batch: Batch, lookup: _Lookup) -> Procedure[None]:
-        """Look for missing rows under the project's former names, and add them to ``lookup``.
-
-        The keys of a script's function contain the name of its project. So after the project is
-        renamed, the rows that were stored earlier are under other keys.
-        """
-        former_functions = yield from self._find_under_former_names_after_miss()
-        for former in former_functions:
+    def _add_rows_of_earlier_keys(self, batch: Batch, lookup: _Lookup) -> Procedure[None]:
+        """Add to ``lookup`` the rows from before a kept change, or a renaming of the project."""
+        for function in (yield from self._find_earlier_functions()):
             started_at = monotonic()
             missing = lookup.index_by_missing_key()
             if not missing:
                 return
 
             items = batch.select(list(missing.values()))
-            old_rows = yield from former._read_rows_for_new_keys(items, list(missing), started_at)
+            old_rows = yield from function._read_rows_for_new_keys(items, list(missing), started_at)
             lookup.cached_rows.update(old_rows)
 
     def _read_rows_for_new_keys(
         self, batch: Batch, new_keys: list[Key], started_at: float
     ) -> Procedure[dict[Key, Row]]:
-        """Read the items' rows under their old keys, and return them by their ``new_keys``.
-
-        This is called on the function as it was before its project was renamed.
-        """
+        """Read the items' rows under this function's name, and return them by ``new_keys``."""
         old_keys = yield from self._derive_keys(batch)
+
+        # The kept rows may have been computed after an import in the function's body.
+        scheme = self._keys.scheme
+        if (
+            old_keys.shared_call.modules_to_import
+            and self._history
+            and isinstance(scheme, DefaultKeys)
+        ):
+            scheme.with_imports(old_keys.shared_call, self._history.modules_of_kept_code())
+            old_keys = yield from self._derive_keys(batch)
+
         rows_by_old_key = yield from self._read_rows(old_keys.item_calls, started_at)
         return {
             new_key: rows_by_old_key[old_call.key]
             for new_key, old_call in zip(new_keys, old_keys.item_calls, strict=True)
             if old_call.key in rows_by_old_key
         }
-
-    def _report_misses(self, lookup: _Lookup) -> None:
-        """Warn of changed libraries and secrets, and count the lost time if no item has hit."""
-        self._trust.announce_changes(lookup.item_calls)
-        if not lookup.cached_rows:
-            self._count_miss(lookup.shared_call)
 
     def _read_rows(self, calls: list[Call], called_at: float) -> Procedure[dict[Key, Row]]:
         """Return the cached result rows of these items by key, and count them as hits.
@@ -973,12 +984,35 @@ class BatchedCalls(CachedCalls):
             calls: A call for each item, with its key.
             called_at: The monotonic time at which the lookup began, for the statistics.
         """
+        if self._trust.kept_changes:
+            return (yield from self._read_own_or_kept_rows(calls, called_at))
+
         values = yield from self._read_values(calls)
         cached_rows = rows.select_rows(values)
         if cached_rows:
-            overhead_s = monotonic() - called_at
-            hit_keys = cached_rows.keys()
-            self._hits.add(self._catalog.keys, calls[0].version, overhead_s, *hit_keys)
+            first_hit = next(call for call in calls if call.key in cached_rows)
+            self._count_hits(first_hit, cached_rows.keys(), called_at)
+        return cached_rows
+
+    def _read_own_or_kept_rows(
+        self, calls: list[Call], called_at: float
+    ) -> Procedure[dict[Key, Row]]:
+        """Do the work of `_read_rows` by reading the items' own keys and kept keys together."""
+        candidates_by_item = yield from self._with_kept_keys(calls)
+        all_candidates = [call for candidates in candidates_by_item for call in candidates]
+        found_rows = rows.select_rows((yield from self._read_values(all_candidates)))
+
+        cached_rows = {}
+        hits_by_version = defaultdict[str, list[Call]](list)
+        for call, candidates in zip(calls, candidates_by_item, strict=True):
+            nearest = next((each for each in candidates if each.key in found_rows), None)
+            if nearest is not None:
+                cached_rows[call.key] = found_rows[nearest.key]
+                hits_by_version[nearest.version].append(nearest)
+
+        for hits in hits_by_version.values():
+            self._count_hits(hits[0], [hit.key for hit in hits], called_at)
+            called_at = monotonic()  # The time so far is counted only once.
         return cached_rows
 
     def _read_values(self, calls: list[Call]) -> Procedure[dict[Key, Any]]:

@@ -12,8 +12,9 @@ The methods are generators that yield their I/O steps, so that sync and async cl
 
 A result outlives its TTL only by the seconds of the ``stale`` option.
 
-A miss first goes through `single_flight`, so that only one caller computes. A script may also have
-results under a *former name*, from before its project was renamed, because keys contain that name.
+A miss first goes through `single_flight`, so that only one caller computes. A call may also have
+results under *earlier keys*: from before a change that a user has kept (`history`), or from before
+its script's project was renamed (`former_names`).
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import compress
 from math import inf
-from typing import Any, NamedTuple, NoReturn, Self
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Self
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Fetch
@@ -41,7 +42,9 @@ from tiercluster.memoize.bugs import (
     with_bug_fallback,
 )
 from tiercluster.memoize.catalog.call_tags import CallTags
+from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.catalog.hits import Hits
+from tiercluster.memoize.catalog.kept import tag_of_kept_results
 from tiercluster.memoize.catalog.pruning import Pruning
 from tiercluster.memoize.catalog.reports import (
     RESULT_HEADINGS,
@@ -61,12 +64,14 @@ from tiercluster.memoize.inputs.depends_on import Dependency, UncheckableInput
 from tiercluster.memoize.inputs.watching import record_files
 from tiercluster.memoize.keys.argument_hashes import repeat_stream_reads
 from tiercluster.memoize.keys.call import Call
+from tiercluster.memoize.keys.default_keys import DefaultKeys
 from tiercluster.memoize.keys.errors import NoKey, UntestedPython
 from tiercluster.memoize.keys.function_keys import FunctionKeys, KeyMaker, Version
 from tiercluster.memoize.keys.key_settings import tracking_of
 from tiercluster.memoize.keys.project_options import with_project_options
 from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import api_for_results
+from tiercluster.memoize.reach.imports import is_loaded
 from tiercluster.memoize.reach.tracking import Tracking
 from tiercluster.operations.operations import DeleteOp, GetOp
 from tiercluster.operations.steps import Compute, Just, Procedure, intercepted
@@ -84,6 +89,7 @@ from .call_log import CallLog, log_uncached_call
 from .claims import Claim
 from .explanations import Explainer
 from .former_names import FormerNames
+from .history import RECHECK_S, FunctionHistory
 from .inheritance import Inheritance, Source, SourceApi, current_inheritance
 from .payoff import NOTICEABLE_CHECK_S
 from .results import RUNS_UNCACHED, StoreContext
@@ -101,6 +107,9 @@ from .single_flight import (
     with_lookup_counted,
 )
 from .variants import Choice, Variants
+
+if TYPE_CHECKING:
+    from .outdated import Verdict
 
 
 def function_and_ttl(function_or_ttl: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default]:
@@ -206,7 +215,7 @@ class CachedCalls:
         self._set_up_keys(api, caching, caveats)
         self._set_up_reading(api, caching)
         self._set_up_explanations(caching)
-        self._set_up_former_names(caching)
+        self._set_up_earlier_keys(caching)
         self._set_up_payoff_monitor(caching)
         self._set_up_storing(caching)
 
@@ -270,8 +279,15 @@ class CachedCalls:
         self._explainer = Explainer(self._api, self._keys, self._trust, is_batched=is_batched)
         self._catalog = self._explainer.catalog
 
-    def _set_up_former_names(self, caching: Caching) -> None:
-        """Prepare to find the results that a script stored before its project was renamed."""
+    def _set_up_earlier_keys(self, caching: Caching) -> None:
+        """Prepare to find the results from before a kept change, or a renaming of the project."""
+        scheme = self._keys.scheme
+        self._history = None
+        if isinstance(scheme, DefaultKeys):
+            self._history = FunctionHistory(
+                self._api, scheme, self._catalog, self._trust, self._hits
+            )
+
         # A custom key does not contain the name of a script's project, so has no former names.
         script = caching.home if caching.key is None else None
         self._former_names = FormerNames(self._api, self._keys, self._catalog, script or Home())
@@ -293,6 +309,7 @@ class CachedCalls:
             keys=self._keys,
             trust=self._trust,
             explainer=self._explainer,
+            history=self._history,
             variants=self._variants,
             source=self.source,
             base_metadata=Metadata(is_optional=True, persist=self._persist),
@@ -471,6 +488,12 @@ class CachedCalls:
         api = self._api
         deadline = first_read_deadline(api)
 
+        # After a kept change, one request asks for the call's own key and for its kept keys.
+        if self._trust.kept_changes.changes:
+            stored = yield from self._read_own_or_kept(call, started_at)
+            if stored is not None:
+                return stored.value
+
         # If the read misses, `claim.fetch` claims the key in the same request. That is too early
         # with ``lock=``, where another caller may get to compute, and while the function's own
         # imports may still change the key.
@@ -496,6 +519,8 @@ class CachedCalls:
             return (yield from self._renew_and_count(call, cached, started_at))
 
         # Count the hit. This repeats `_count_hit`, to save a method call on the hot path.
+        if self._history is not None:
+            self._history.note_hit(call)
         self._hits.add(self._catalog.keys, call.version, monotonic() - started_at, call.key)
         api.lookups.count(is_hit=True)
         self._log.hit(call)
@@ -595,41 +620,30 @@ class CachedCalls:
             record_files(call_with_imports.keyed_paths)
             return (yield from self._get_or_compute(call_with_imports, started_at))
 
-        # The read has reserved (claimed) the key only if the call has no stored results at all.
-        if claim.is_owned:
-            return (yield from self._use_former_name_or_compute(call, claim, started_at, deadline))
-        return (yield from self._use_variant_or_compute(call, claim, started_at, deadline))
+        # A call has several results (variants) if it was run with different files or random seeds.
+        # The read has claimed the key only if the call has no stored results at all.
+        if not claim.is_owned:
+            choice = yield from self._choose_variant(call, claim)
+            if choice.cached is not None:
+                return (yield from self._use_stored_variant(call, choice, started_at))
+            call = choice.call  # This has the key under which a new result is to be stored.
 
-    def _use_variant_or_compute(
-        self, missed_call: Call, claim: Claim, started_at: float, deadline: float
-    ) -> Procedure[Any]:
-        """Return a result stored under one of the call's other keys, or else compute one.
+            # If the stored result used another random seed, try the key that also covers our seed.
+            call_with_seed = self._trust.with_generator_states(call)
+            if call_with_seed is not None:
+                return (yield from self._get_or_compute(call_with_seed, started_at))
 
-        A call has several results (variants) if it was run with different files or random seeds.
-        """
-        choice = yield from self._choose_variant(missed_call, claim)
-        if choice.cached is not None:
-            return (yield from self._use_stored_variant(missed_call, choice, started_at))
-        call = choice.call  # This has the key under which a new result is to be stored.
+        # The result may be from before a kept change, or from before the project was renamed.
+        if not claim.has_failed:
+            for function in (yield from self._find_earlier_functions()):
+                read = function._derive_and_read(call, started_at, is_own_call=function is self)
+                stored = yield from self._try_deriving_key(read)
+                if stored is not None:
+                    yield from claims.withdraw([claim])
+                    return stored.value
 
-        # If the stored result used another random seed, try the key that also covers our seed.
-        call_with_seed = self._trust.with_generator_states(call)
-        if call_with_seed is not None:
-            return (yield from self._get_or_compute(call_with_seed, started_at))
-
-        return (yield from self._use_former_name_or_compute(call, claim, started_at, deadline))
-
-    def _use_former_name_or_compute(
-        self, call: Call, claim: Claim, started_at: float, deadline: float
-    ) -> Procedure[Any]:
-        """Return a result from before the script's project was renamed, or else compute one."""
-        cached = yield from self._read_under_former_names(call, started_at)
-        if cached is None:
-            return (yield from self._compute_missing(call, claim, started_at, deadline))
-
-        yield from claims.withdraw([claim])
-        self._api.lookups.count(is_hit=True)
-        return cached.value
+            yield from self._announce_changes([call])
+        return (yield from self._compute_missing(call, claim, started_at, deadline))
 
     def _use_stored_variant(
         self, missed_call: Call, choice: Choice, started_at: float
@@ -680,10 +694,6 @@ class CachedCalls:
         self, call: Call, claim: Claim, started_at: float, deadline: float
     ) -> Procedure[Any]:
         """Compute and store a missing result, or wait for another caller that is doing so."""
-        # If the call has missed only because a library or a secret has changed, warn before the
-        # run, which may be expensive.
-        self._trust.announce_changes([call])
-
         lock = self._lock_for_computing()
         owned_claim = claim if claim.is_owned else None  # if the read has reserved the key for us
         loader = self._new_loader(call, owned_claim, is_miss=True)
@@ -723,8 +733,18 @@ class CachedCalls:
             self._count_miss(call)
 
     def _count_hit(self, call: Call, started_at: float) -> None:
-        self._hits.add(self._catalog.keys, call.version, monotonic() - started_at, call.key)
+        self._count_hits(call, [call.key], started_at)
         self._log.hit(call)
+
+    def _count_hits(self, call: Call, keys: Iterable[Key], started_at: float) -> None:
+        """Count hits on results with the code version of ``call``."""
+        if self._history is not None:
+            self._history.note_hit(call)
+        self._hits.add(self._catalog.keys, call.version, monotonic() - started_at, *keys)
+
+        # `prune` must see that the present code is in use, even if it stores no results.
+        if call.kept_key is not None:
+            self._hits.add(self._catalog.keys, call.kept_key.present.version, overhead_s=0.0)
 
     def _count_miss(self, call: Call) -> None:
         """Subtract the time for deriving a missed key from the statistic of time saved.
@@ -843,6 +863,8 @@ class CachedCalls:
         may_have_other_keys = can_key_change(call)
         if delete_other_versions or may_have_other_keys:
             yield from self._delete_other_keys(call)
+        else:
+            yield from self._delete_kept_results([call])
         yield from self._invalidate_under_former_names(call.args, call.kwargs)
 
         arguments_prefix = call.group_prefix  # All keys for these arguments begin with this.
@@ -1053,33 +1075,37 @@ class CachedCalls:
         except (UncheckableInput, SerializationError) as error:
             return self._explainer.explanation("bypassed", why_uncached(error))
 
-        explanation = yield from self._explainer.explain(call)
-        if explanation.reason == "hit":
+        own_call, *kept_calls = yield from self._read_kept_keys(call)
+        explanation = yield from self._explainer.explain(own_call)
+        if explanation:
             return explanation
 
-        hit = yield from self._explain_hit_with_seed(call)
-        if hit is None:
-            hit = yield from self._explain_hit_under_former_names(args, kwargs)
-        return explanation if hit is None else hit
+        # Each call may also have a result under the key that covers our random seed.
+        for candidate in (own_call, *kept_calls):
+            if candidate is not own_call:
+                hit = yield from self._explainer.explain(candidate)
+                if hit:
+                    return hit
+            for call_with_seed in self._with_seeds(call, [candidate]):
+                hit = yield from self._explainer.explain(call_with_seed)
+                if hit:
+                    return hit
 
-    def _explain_hit_with_seed(self, call: Call) -> Procedure[Explanation | None]:
-        """Explain a hit under the key that also covers our random seed; None if there is none."""
-        call_with_seed = self._trust.with_generator_states(call)
-        if call_with_seed is None:
-            return None
-        explanation = yield from self._explainer.explain(call_with_seed)
-        return explanation if explanation.reason == "hit" else None
+        for former_function in (yield from self._find_under_former_names()):
+            hit = yield from former_function._explain(args, kwargs)
+            if hit:
+                return hit
+        return (yield from self._with_keep_command(explanation, call))
 
-    def _explain_hit_under_former_names(
-        self, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> Procedure[Explanation | None]:
-        """Explain a hit on a result from before the project was renamed; None if there is none."""
-        former_functions = yield from self._find_under_former_names()
-        for former_function in former_functions:
-            former_explanation = yield from former_function._explain(args, kwargs)
-            if former_explanation.reason == "hit":
-                return former_explanation
-        return None
+    def _with_keep_command(self, miss: Explanation, call: Call) -> Procedure[Explanation]:
+        """Add the command that keeps the function's results to the explanation of a miss."""
+        if self._history is None or miss.reason != "changed" or not switches.allows_runs():
+            return miss
+        try:
+            command = yield from self._history.offer(call)
+        except TierclusterError:  # as for a client that may only read
+            return miss
+        return replace(miss, keep_command=command)
 
     def _why_bypassed(self) -> str | None:
         """Return why a call would not even read the cache; None if it would."""
@@ -1098,7 +1124,151 @@ class CachedCalls:
             results += yield from former.results()
         return Table(RESULT_HEADINGS, results)
 
-    # --- the former names of a script (see `former_names`) ----------------------------------------
+    # --- earlier keys: kept changes (see `history`) and former names (see `former_names`) --------
+
+    def _find_earlier_functions(self) -> Procedure[list[Self]]:
+        """After a miss, return this function under each name that may have a result left to try.
+
+        The list begins with the present name if a change was kept since the call began. This also
+        registers a script's present name.
+        """
+        if self._history is None:
+            return []
+
+        has_new_keys = yield from self._history.read_after_miss()
+        functions = [self] if has_new_keys or self._may_import_kept_code() else []
+        if not self._stale_s:  # a result under a former name would never be renewed
+            functions += self._as_previously_named(
+                (yield from self._former_names.find_after_miss())
+            )
+        return functions
+
+    def _may_import_kept_code(self) -> bool:
+        """Return whether kept results may depend on a module that this process has not loaded."""
+        modules = self._history.modules_of_kept_code() if self._history else ()
+        return not all(map(is_loaded, modules))
+
+    def _derive_and_read(
+        self, missed: Call, started_at: float, *, is_own_call: bool
+    ) -> Procedure[Just | None]:
+        """Look for the result of a call that has missed, under this function's name."""
+        assert self._history is not None
+        assert isinstance(self._keys.scheme, DefaultKeys)
+        call = self._keys.scheme.in_variant(missed, 0)
+        if not is_own_call:
+            call = yield from self._derive_call(missed.args, missed.kwargs)
+            call = yield from self._add_lazy_imports_to_key(call)
+
+        stored = yield from self._read_own_or_kept(call, started_at)
+        if stored is None and call.modules_to_import:
+            call = self._keys.scheme.with_imports(call, self._history.modules_of_kept_code())
+            call = yield from complete_key(self._keys, call)
+            record_files(call.keyed_paths)
+            stored = yield from self._read_own_or_kept(call, started_at)
+        return stored
+
+    def _read_own_or_kept(self, call: Call, started_at: float) -> Procedure[Just | None]:
+        """Return a call's own result, or else the nearest one that is kept for it, as a hit."""
+        (candidates,) = yield from self._with_kept_keys([call])
+        choice = yield from self._api.errors.or_recompute(self._variants.find_first(candidates))
+
+        # If a stored result used another random seed, try the keys that also cover our seed.
+        if choice is None and (with_seeds := self._with_seeds(call, candidates)):
+            choice = yield from self._api.errors.or_recompute(self._variants.find_first(with_seeds))
+        if choice is None or choice.cached is None:
+            return None
+
+        # With ``stale=``, a kept result is renewed under the call's own key.
+        is_stale = self._stale_s and choice.ttl_s is not None and choice.ttl_s <= self._stale_s
+        if is_stale and switches.allows_runs():
+            stale = ResultWithTtl(choice.cached.value, choice.ttl_s or 0.0)
+            renewed_call = call if choice.call.kept_key else choice.call
+            return Just((yield from self._renew_and_count(renewed_call, stale, started_at)))
+
+        self._count_hit(choice.call, started_at)
+        self._api.lookups.count(is_hit=True)
+        return choice.cached
+
+    def _with_kept_keys(self, calls: Sequence[Call]) -> Procedure[list[list[Call]]]:
+        """Return for each call the call itself, and a copy for each of its kept keys."""
+        history = self._history
+        assert history is not None
+
+        # A cached caller's result must not outlive a kept change that it is built on. So it gets a
+        # tag that undoing invalidates, and the changes are read only after that tag's token.
+        outer_run = current_inheritance()
+        if outer_run is not None and history.kept:
+            tags = [[tag_of_kept_results(self._catalog)]]
+            yield from outer_run.read_tokens(self.source, tags, calls=[])
+            yield from history.read_if_older(0.0)
+        else:
+            yield from history.read_if_older(RECHECK_S)
+            if outer_run is not None and history.kept:  # that read has found the first one
+                return (yield from self._with_kept_keys(calls))
+        return [history.with_kept_keys(call) for call in calls]
+
+    def _read_kept_keys(self, call: Call) -> Procedure[list[Call]]:
+        """Return a call and its copies with kept keys, according to the latest kept changes."""
+        if self._history is None:
+            return [call]
+        yield from self._history.read()
+        return self._history.with_kept_keys(call)
+
+    def _with_seeds(self, call: Call, missed: Sequence[Call]) -> list[Call]:
+        """Return keys that cover our random seed, for those that have missed because of a seed."""
+        calls_with_seeds = []
+        for candidate in missed:
+            with_seed = self._trust.with_generator_states(call, candidate)
+            if with_seed is not None and self._history and candidate.kept_key:
+                with_seed = self._history.keys.with_earlier_code(with_seed, candidate.kept_key)
+            if with_seed is not None:
+                calls_with_seeds.append(with_seed)
+        return calls_with_seeds
+
+    def _delete_kept_results(self, calls: Sequence[Call]) -> Procedure[None]:
+        """Before a refresh, delete the kept results, which would return if new ones were lost."""
+        history = self._history
+        if history is None:
+            return
+        yield from self._api.errors.or_miss(history.read(), fallback=None)
+
+        kept_calls = [kept for call in calls for kept in history.with_kept_keys(call)[1:]]
+        keys = [
+            key
+            for kept in kept_calls
+            for key in (kept.key, *self._variants.keys_of_later_variants(kept))
+        ]
+        for chunk in claims.in_chunks(keys):
+            yield from self._api.errors.or_miss(self._api.delete_many(chunk), fallback=0)
+
+    def _announce_changes(self, missed: Sequence[Call]) -> Procedure[None]:
+        """Warn if a change makes calls run again, so that the user can stop a costly run."""
+        if self._history is None or not switches.allows_runs():
+            return
+
+        # An upgrade or a new secret is announced at any cost, since nobody has edited anything.
+        refusals = self._trust.explain_refusals(missed)
+        is_upgrade = any(refusal.is_upgrade for refusal in refusals)
+        is_announced = yield from self._history.announce(missed[0], at_any_cost=is_upgrade)
+
+        for refusal in refusals:
+            if not (refusal.is_upgrade and is_announced):
+                self.caveats.add(refusal.caveat)
+        self.caveats.log()
+
+    @property
+    def catalog(self) -> Catalog:
+        return self._catalog
+
+    def find_outdated(self, *, counts: bool) -> Procedure[list[Verdict]]:
+        """Say which stored results the function would compute again, under each of its names."""
+        from .outdated import judge  # noqa: PLC0415 - only a command needs it
+
+        verdicts = []
+        for function in (self, *(yield from self._find_under_former_names())):
+            if function._history is not None:
+                verdicts += yield from judge(function._history, function._catalog, counts=counts)
+        return verdicts
 
     def _as_previously_named(self, names: Sequence[Home]) -> list[Self]:
         """Return this function as it was under each former name, only for reads and deletes."""
@@ -1116,33 +1286,6 @@ class CachedCalls:
             return []
         names = yield from self._former_names.find()
         return self._as_previously_named(names)
-
-    def _find_under_former_names_after_miss(self) -> Procedure[list[Self]]:
-        """Like `_find_under_former_names`, but also register the script's current name."""
-        if self._stale_s:
-            return []
-        names = yield from self._former_names.find_after_miss()
-        return self._as_previously_named(names) if names else []
-
-    def _read_under_former_names(self, call: Call, started_at: float) -> Procedure[Just | None]:
-        """Return the result that a script has stored for this call under a former name, if any."""
-        former_functions = yield from self._find_under_former_names_after_miss()
-        for former_function in former_functions:
-            read = former_function._read_without_claim(call.args, call.kwargs, started_at)
-            cached = yield from self._try_deriving_key(read)
-            if cached is not None:
-                return cached
-        return None
-
-    def _read_without_claim(
-        self, args: Sequence[Any], kwargs: Mapping[str, Any], started_at: float
-    ) -> Procedure[Just | None]:
-        call = yield from self._derive_call(args, kwargs)
-        call = yield from self._add_lazy_imports_to_key(call)
-        (choice,) = yield from self._variants.choose([call], force_search=True)
-        if choice.cached is not None:
-            self._count_hit(choice.call, started_at)
-        return choice.cached
 
     def _invalidate_under_former_names(
         self, args: Sequence[Any], kwargs: Mapping[str, Any]

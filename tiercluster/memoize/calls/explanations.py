@@ -20,8 +20,10 @@ from tiercluster.common.units import short_time
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.catalog.call_tags import CallTags
 from tiercluster.memoize.catalog.catalog import Catalog, shorten_digests
+from tiercluster.memoize.catalog.kept import name_of_change
 from tiercluster.memoize.catalog.records import NO_TOKENS, NO_VERSION, Digests, Record
 from tiercluster.memoize.catalog.reports import (
+    KEPT_NOTE,
     NETWORK_NOTE,
     Explanation,
     Reason,
@@ -32,6 +34,7 @@ from tiercluster.memoize.catalog.versions import python_release_of
 from tiercluster.memoize.code.origins import readable_paths
 from tiercluster.memoize.inputs.traces import unpack_trace
 from tiercluster.memoize.keys.call import Call
+from tiercluster.memoize.keys.dependencies import predates
 from tiercluster.memoize.keys.errors import listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.keys.trust import Trust
@@ -61,11 +64,13 @@ class Hit(NamedTuple):
     Attributes:
         is_from_network: Whether the result has used the network, and has no expiry.
         trace: The packed list of its inputs.
+        kept_across: Names the change across which the result is kept, if any.
     """
 
     key: Key
     is_from_network: bool
     trace: bytes
+    kept_across: str | None
 
 
 class Explainer:
@@ -179,7 +184,20 @@ class Explainer:
             if is_usable:
                 self._let_real_calls_find(call, encoded_key)
                 is_from_network = _keeps_network_answer(entry.metadata)
-                return Hit(self._api.space.text(encoded_key), is_from_network, entry.metadata.trace)
+                trace = entry.metadata.trace
+                kept_across = self._name_kept_change(call, trace)
+                return Hit(self._api.space.text(encoded_key), is_from_network, trace, kept_across)
+        return None
+
+    def _name_kept_change(self, call: Call, packed_trace: bytes) -> str | None:
+        """Name the first change after a usable result was stored, if there has been any."""
+        trace = unpack_trace(packed_trace) if packed_trace else None
+        for change in self._trust.kept_changes.changes:
+            if change.old.version != call.version:
+                continue
+            is_edit = call.kept_key is not None and change.old == call.kept_key.earlier
+            if is_edit or (trace is not None and predates(trace, change.upgrades)):
+                return name_of_change(self.catalog, change)
         return None
 
     def _let_real_calls_find(self, call: Call, encoded_key: bytes) -> None:
@@ -191,9 +209,12 @@ class Explainer:
         if not is_first_variant:
             self._keys.scheme.searches_all_variants = True
 
-    def explain_hits(self, hits: Iterable[Hit], detail: str) -> Explanation:
-        """Explain a call that would hit, and say if it keeps the answer of a server for ever."""
+    def explain_hits(self, hits: Sequence[Hit], detail: str) -> Explanation:
+        """Explain a call that would hit, and say if its result is kept, or is a server's answer."""
         details = [detail] if detail else []
+        kept_changes = sorted({hit.kept_across for hit in hits if hit.kept_across})
+        if kept_changes:
+            details.append(f"{KEPT_NOTE} {listed(kept_changes)}")
         if any(hit.is_from_network for hit in hits):
             details.append(NETWORK_NOTE)
         return self.explanation("hit", "; ".join(details))

@@ -20,7 +20,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from tiercluster.calls.api import Api
 from tiercluster.calls.circuit_breaker import OUTAGE_ERRORS
@@ -46,6 +46,7 @@ from tiercluster.values.result_keys import ResultKey
 from . import claims, rows
 from .claims import Claim, Entry, State
 from .explanations import Explainer
+from .history import FunctionHistory
 from .inheritance import Inheritance, Source, add_inherited
 from .previews import preview_arguments
 from .result_writer import EncodedResult, ResultWriter
@@ -125,6 +126,7 @@ class StoreContext:
     """The objects and options that are needed to store the results of one function.
 
     Attributes:
+        history: None for a function with ``key=``.
         base_metadata: The metadata that all the results have in common.
         has_previews: Whether the record of a result shows the call's arguments.
         hidden_types: The classes in ``hash_by=``, whose instances those previews do not show.
@@ -134,6 +136,7 @@ class StoreContext:
     keys: FunctionKeys
     trust: Trust
     explainer: Explainer
+    history: FunctionHistory | None
     variants: Variants
     source: Source
     base_metadata: Metadata
@@ -735,6 +738,11 @@ class CacheFill:
         except TierclusterError as error:
             outcomes = self._handle_failed_store(error, writer, writes, results)
         yield from writer.record_stored(writes)
+
+        history = self._context.history
+        if history is not None and not outcomes:
+            calls = [cast(Storable, results[write.call_index]).call for write in writes]
+            yield from history.note_stored(calls, writes[0].metadata.trace)
 
         _add_outcomes_of_answered_writes(outcomes, writes, results)
         return outcomes

@@ -401,13 +401,15 @@ class DefaultKeyRun:
         )
         self._check_no_hidden_inputs(call, unrepeatable_random_draws=random_use.hidden_inputs)
 
+        has_workers = self._may_have_used_other_processes(call)
+        libraries = self._libraries.record(call, has_workers=has_workers)
         return Trace(
             inputs=(
                 *random_use.inputs,
-                *self._find_inputs_outside_key(call),
+                *self._find_inputs_outside_key(call, libraries.used),
                 *self._exclusions.used_patterns_as_inputs(),
             ),
-            libraries=self._libraries.record(call),
+            libraries=libraries,
             generator_changes=tuple(random_use.changes),
             used_network=used_network,
             streams_read=self._scheme.arguments.find_streams_read(self._call, is_batch=is_batch),
@@ -621,13 +623,14 @@ class DefaultKeyRun:
         """Return whether the user has listed an input in ``untracked=``, which takes a name."""
         return hidden.name is not None and self._exclusions.excludes_name(hidden.name)
 
-    def _find_inputs_outside_key(self, call: Call) -> Iterator[Input]:
+    def _find_inputs_outside_key(
+        self, call: Call, own_libraries: Container[Input]
+    ) -> Iterator[Input]:
         """Yield the secrets that the key leaves out, and the libraries that only a run shows."""
         for name, value in sorted(call.secrets.items()):
             yield secret_input(name, value)
 
         if self._watch.libraries:
-            own_libraries = self._libraries.record(call).used
             yield from (
                 library
                 for library in read_versions(self._watch.libraries)

@@ -123,10 +123,12 @@ class Choice(NamedTuple):
     Attributes:
         call: The call, with the key of that variant.
         cached: The variant's result; None if a new result is to be stored there.
+        ttl_s: The time until that result expires, if it does.
     """
 
     call: Call
     cached: Just | None = None
+    ttl_s: float | None = None
 
 
 class Variants:
@@ -202,12 +204,19 @@ class Variants:
             choices += yield from self._try_to_choose(calls[start : start + MAX_CALLS_PER_READ])
         return choices
 
+    def find_first(self, calls: Sequence[Call]) -> Procedure[Choice | None]:
+        """Return the usable result of the first of these calls that has one, with a single read."""
+        choices = yield from self._read_and_choose(calls, stop_at_hit=True)
+        return choices[-1] if choices[-1].cached is not None else None
+
     def _try_to_choose(self, calls: Sequence[Call]) -> Procedure[list[Choice]]:
         """Choose a variant for each call, or keep the current keys if the read fails."""
         choices = yield from self._api.errors.or_recompute(self._read_and_choose(calls))
         return _keep_current_keys(calls) if choices is None else choices
 
-    def _read_and_choose(self, calls: Sequence[Call]) -> Procedure[list[Choice]]:
+    def _read_and_choose(
+        self, calls: Sequence[Call], *, stop_at_hit: bool = False
+    ) -> Procedure[list[Choice]]:
         """Read the stored variants of all these calls together, and choose one for each call."""
         encoded_keys = self._api.space.encode_keys([call.key for call in calls])
         stored_by_key = yield from read_stored_variants(self._api, encoded_keys)
@@ -221,6 +230,8 @@ class Variants:
             }
             choice = yield from self._choose_among(call, stored_by_number)
             choices.append(choice)
+            if stop_at_hit and choice.cached is not None:
+                break
         return choices
 
     def _choose_among(self, call: Call, stored: Mapping[int, StoredVariant]) -> Procedure[Choice]:
@@ -242,7 +253,9 @@ class Variants:
                 decode_errors.append(error.with_traceback(None))
                 continue
             if cached is not None:
-                return Choice(self._scheme.in_variant(call, number), cached)
+                found = variant.read.found(variant.position)
+                ttl_s = found.ttl if found else None
+                return Choice(self._scheme.in_variant(call, number), cached, ttl_s)
 
         # No variant is usable, so the caller will compute a new result.
         if decode_errors:

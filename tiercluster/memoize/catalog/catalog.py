@@ -4,7 +4,7 @@ A *code version* is a hash of the function's code and globals. A *tombstone* rep
 a result that was invalidated.
 
 Any entry may be missing, which mostly just leaves a gap in a listing. Only the loss of `Imports`,
-or of the entries of `calls/former_names.py`, can turn a hit into a miss.
+of a `KeptList` or of the entries of `calls/former_names.py` can turn a hit into a miss.
 
 `entry_keys` lists the entries. See docs/design/calls.md#the-catalog.
 """
@@ -209,6 +209,13 @@ class Catalog:
             ttl=_ttl_of_version_entry(record),
         )
         yield from _try_write(write)
+
+    def add_symbols(self, version: str, symbols: Mapping[str, bytes]) -> Procedure[None]:
+        """Like `add_version`, for a version that uses kept results and may store none itself."""
+        entry = serialize_entry(CodeVersion(shorten_digests(symbols)))
+        flags = bytes([RAW | COST])
+        write = OnceStoreOp(Mode.ADD, [self.keys.symbols(version)], [entry], flags, LAST_USE_TTL_S)
+        return _try_write(write)
 
     def forget_version(self) -> None:
         """Make the next result store the hashes of its code version again, as they may be gone."""

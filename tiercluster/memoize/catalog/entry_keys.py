@@ -7,6 +7,7 @@ hexadecimal, by which nodes check rights, and a hash of the function's name:
     NAMESPACE:FUNCTION:vVERSION                      a `CodeVersion`
     NAMESPACE:FUNCTION:tVERSION                      the Unix time of its last hit, in microseconds
     NAMESPACE:FUNCTION:iINPUTS                       the `Imports` of a call
+    NAMESPACE:FUNCTION:i0, ...:i1                    its `History` and its `KeptList`
     NAMESPACE:FUNCTION:u                             why a call has run `Uncached`
     NAMESPACE:FUNCTION:stake                         the bypass threshold, in microseconds
     NAMESPACE:FUNCTION:pinned                        1 if the cache must never be bypassed
@@ -43,6 +44,9 @@ BYPASS_FORBIDDEN: Final = "pinned"
 HIT_COUNT: Final = "hits"
 TIME_SAVED: Final = "saved"
 NAME_OWNER: Final = "owner"
+# These two match `NOTE_NAME`, since release 0.2 refuses an archive that has a note of another form.
+HISTORY: Final = "i0"
+KEPT_CHANGES: Final = "i1"
 
 NOTE_NAME: Final = re.compile(r"[0-9a-f]{16}:[itv][0-9a-f]{0,64}")  # see `note_names`
 
@@ -132,11 +136,15 @@ def is_key_of_code_version(encoded_key: bytes) -> bool:
     return prefix is not None and encoded_key.startswith(b"v", len(prefix))
 
 
+def is_key_of_kept_changes(encoded_key: bytes) -> bool:
+    return encoded_key == (function_prefix_of(encoded_key) or b"") + KEPT_CHANGES.encode()
+
+
 def note_names(encoded_keys: Iterable[bytes]) -> list[str]:
     """Select the *notes*, the entries that an export includes besides records, and name them.
 
-    Notes hold the symbols of code versions, the imports of calls and the times of last use. The
-    name of a note is its key without the namespace.
+    Notes hold the symbols of code versions, the imports of calls, the times of last use, the
+    history and the kept changes. The name of a note is its key without the namespace.
     """
     names = (_SPACE.text(key).partition(":")[2] for key in encoded_keys if b"{" not in key)
     return [name for name in names if NOTE_NAME.fullmatch(name)]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -28,12 +28,19 @@ class Hits:
 
     Attributes:
         pending: The unreported hits, by function and then by key.
+        persists_uses: Whether the entries that say when some code was used are persistent.
     """
 
     def __init__(self, *, persists_uses: bool = False) -> None:
-        self._persists_uses = persists_uses
+        self.persists_uses = persists_uses
         self.pending: defaultdict[CatalogKeys, Counter[Key]] = defaultdict(Counter)
         self._overheads_s = defaultdict[_FunctionVersion, float](float)
+        self._other_writes: dict[Callable[[], Procedure[None]], None] = {}
+
+    def report_also(self, write: Callable[[], Procedure[None]]) -> None:
+        """Have a further write made with the next report. Call this before `add`."""
+        with fork_lock():
+            self._other_writes[write] = None
 
     def report_soon(self) -> None:
         """Have `report` run in a while. `HitReporter` implements this."""
@@ -63,8 +70,9 @@ class Hits:
         with fork_lock():
             pending, self.pending = self.pending, defaultdict(Counter)
             overheads_s, self._overheads_s = self._overheads_s, defaultdict(float)
-        if not pending:
-            return
+            if not pending:
+                return
+            other_writes, self._other_writes = self._other_writes, {}
 
         from .catalog import add_hits  # noqa: PLC0415
 
@@ -73,6 +81,8 @@ class Hits:
         # First store which versions of the code were used, in case time runs out. That matters more
         # than the counts, because `prune` deletes the results of versions that seem unused.
         yield from self._report_versions_in_use(overheads_s.keys(), deadline)
+        for write in other_writes:
+            yield from _try_until(deadline, write())
 
         overhead_by_function = _sum_by_function(overheads_s)
         for function, hits_by_key in pending.items():
@@ -88,7 +98,7 @@ class Hits:
 
         # Each namespace gets its own write, because the client's rights may differ between them.
         for keys in _last_use_keys_by_namespace(versions).values():
-            yield from _try_until(deadline, record_last_uses(keys, persist=self._persists_uses))
+            yield from _try_until(deadline, record_last_uses(keys, persist=self.persists_uses))
 
 
 def _sum_by_function(

@@ -37,7 +37,8 @@ from .entries import (
     read_records,
     read_synthetic_records,
 )
-from .entry_keys import UNCACHED_REASON, function_prefix_of, version_of_entry
+from .entry_keys import KEPT_CHANGES, UNCACHED_REASON, function_prefix_of, version_of_entry
+from .kept import KeptChanges, name_of_change, read_kept_changes
 from .records import NO_VERSION, Record, unverified_stored_at
 from .reports import FunctionStats, compressed_size, without_hash
 from .stored import StoredRecord, filter_stored, peek_stored_results
@@ -73,6 +74,7 @@ class ListedFunction:
 
         # What the entries that were read so far have shown.
         self._has_records = False
+        self._has_kept_changes = False
         self._last_uncached_call: Uncached | None = None
 
         # What they have shown about the versions of the code.
@@ -140,6 +142,8 @@ class ListedFunction:
         # A function that has only ever run without the cache has no records, only this entry.
         if self._uncached_key in catalog_keys:
             yield from self._read_last_uncached_call()
+
+        self._has_kept_changes |= self.catalog_prefix + KEPT_CHANGES.encode() in catalog_keys
 
         keys_by_version = self._group_record_keys_by_version(catalog_keys)
         self._seen_versions.update(keys_by_version)
@@ -260,22 +264,32 @@ class ListedFunction:
         """Combine the totals that have been counted with the function's stored hit counters."""
         counters = yield from self.catalog.read_hit_counters()
         total_bytes = self._bytes_by_version.total()
+
+        kept = KeptChanges()
+        if self._has_kept_changes:
+            kept = yield from read_kept_changes(self.catalog)
+        usable_versions = self.current_versions | kept.versions_kept_for(self.current_versions)
+        earlier_versions = self._bytes_by_version.keys() - usable_versions
+        kept_across = [
+            name_of_change(self.catalog, change)
+            for change in kept.changes
+            if change.old.version in usable_versions
+            and change.old.version in self._bytes_by_version
+        ]
+
         return FunctionStats(
             namespace=self.namespace,
             name=self.name,
             results=self._result_count,
             size_bytes=total_bytes,
-            earlier_bytes=self._bytes_of_earlier_versions(),
+            earlier_bytes=sum(self._bytes_by_version[version] for version in earlier_versions),
             hits=counters.hits,
             saved_s=counters.saved_s,
             uncached=self._why_running_uncached(),
             used_network_without_ttl=self._newest_result_used_network_without_ttl(),
             compressed_bytes=compressed_size(total_bytes, self._saved_bytes),
+            kept_across=tuple(kept_across),
         )
-
-    def _bytes_of_earlier_versions(self) -> int:
-        earlier_versions = self._bytes_by_version.keys() - self.current_versions
-        return sum(self._bytes_by_version[version] for version in earlier_versions)
 
     def _why_running_uncached(self) -> str:
         """Return why a call last ran without the cache; "" if none has since the newest result."""

@@ -12,6 +12,7 @@ from tiercluster.common.units import short_size, short_time
 
 MAX_PRINTED_ROWS: Final = 60
 NETWORK_NOTE: Final = "used the network, and never expires"
+KEPT_NOTE: Final = "kept across the change"
 
 # A heading that starts with # is that of a column of numbers.
 RESULT_HEADINGS: Final = ("arguments", "#size", "#age", "#cost", "code")
@@ -53,6 +54,8 @@ class Explanation:
         inputs: Everything that the call's result depends on, such as ``"function shop.load"`` or
             ``"file data/sales.csv"``. The files, variables and libraries that only a run shows are
             those of the stored result, and are missing if there is none.
+        keep_command: If the code or a library has changed, the shell command that declares this
+            change harmless, and makes the function's stored results hits again. Otherwise None.
     """
 
     function: str
@@ -60,6 +63,7 @@ class Explanation:
     detail: str = ""
     changed: tuple[str, ...] = ()
     inputs: tuple[str, ...] = ()
+    keep_command: str | None = None
 
     def __bool__(self) -> bool:
         return self.reason == "hit"
@@ -82,10 +86,11 @@ class CachedResult:
         age_s: Seconds since it was stored, by the clocks of its writer and of this machine. For
             those items of a batch, it is the age of the function's latest batch.
         cost_s: Seconds that it took to compute.
-        is_current: False if it was computed by other code, or with other globals.
+        is_current: False if it was computed by other code or with other globals, and is not kept.
         used_network_without_ttl: True if the function has talked to a server, and the result never
             expires. A change on that server then goes unnoticed.
         compressed_bytes: Its size in a cluster that keeps it compressed; otherwise None.
+        kept_across: Names the change across which `tiercluster keep` has kept it; otherwise None.
     """
 
     key: str
@@ -96,6 +101,7 @@ class CachedResult:
     is_current: bool
     used_network_without_ttl: bool = False
     compressed_bytes: int | None = None
+    kept_across: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +123,7 @@ class FunctionStats:
         used_network_without_ttl: True if its newest result has used the network, and never expires.
         compressed_bytes: The size of its results in a cluster that keeps any of them compressed;
             otherwise None.
+        kept_across: Names the changes across which `tiercluster keep` has kept stored results.
     """
 
     namespace: str
@@ -129,6 +136,7 @@ class FunctionStats:
     uncached: str = ""
     used_network_without_ttl: bool = False
     compressed_bytes: int | None = None
+    kept_across: tuple[str, ...] = ()
 
 
 def without_hash(name: str) -> str:
@@ -154,12 +162,16 @@ def _format_result(result: CachedResult) -> tuple[str, ...]:
     arguments = escape_unprintable(result.arguments) or "-"
     if result.used_network_without_ttl:
         arguments += f" ({NETWORK_NOTE})"
+
+    code = "current" if result.is_current else "earlier"
+    if result.kept_across:
+        code = escape_unprintable(f"{KEPT_NOTE} {result.kept_across}")
     return (
         arguments,
         _format_sizes(result),
         short_time(result.age_s),
         format_duration(result.cost_s),
-        "current" if result.is_current else "earlier",
+        code,
     )
 
 
@@ -169,6 +181,8 @@ def _format_function(stats: FunctionStats, name: str) -> tuple[str, ...]:
         name += f" (runs uncached: {stats.uncached})"
     elif stats.used_network_without_ttl:
         name += f" ({NETWORK_NOTE})"
+    if stats.kept_across:
+        name += f" ({KEPT_NOTE} {', '.join(stats.kept_across)})"
 
     return (
         escape_unprintable(name),

@@ -14,6 +14,7 @@ from tiercluster.values.keys import (
 
 from .catalog import Catalog
 from .entries import code_version_in, in_batches, read_records, read_synthetic_records
+from .kept import name_of_change, read_kept_changes
 from .records import (
     NO_VERSION,
     Record,
@@ -43,8 +44,17 @@ def list_results(
         )
 
     current = current_versions(all_records, current_version)
-    stored_records.sort(key=lambda stored: stored.record.stored_at, reverse=True)
-    return [_describe_for_user(stored, current) for stored in stored_records]
+    kept = yield from read_kept_changes(catalog)
+    kept_versions = kept.versions_kept_for(current)
+
+    results = []
+    for stored in sorted(stored_records, key=lambda stored: stored.record.stored_at, reverse=True):
+        result = _describe_for_user(stored, current | kept_versions)
+        change = kept.find_from(stored.record.version, stored.record.stored_at)
+        if change is not None and result.is_current:
+            result = replace(result, kept_across=name_of_change(catalog, change))
+        results.append(result)
+    return results
 
 
 def _read_catalog(

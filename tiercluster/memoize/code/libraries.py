@@ -27,6 +27,12 @@ PYTHON: Final = "Python"  # used as a library's name to mean the interpreter
 _REQUIREMENT = lazy_pattern(r"(?m)^Requires-Dist: *(?P<name>[\w.-]+)(?P<conditions>.*)")
 # Extras are mostly not in use, and colleagues on different systems should share their results.
 _OPTIONAL_REQUIREMENT = lazy_pattern(r"\b(extra|sys_platform|os_name|platform_(system|machine))\b")
+# Lines of an installer's RECORD: a module, and a shared library that is not a module. The libraries
+# in a folder such as "scipy.libs" serve only that package's own modules.
+_MODULE_FILE = lazy_pattern(r"(?m)^(\w+)(?:[/.][^,]*)?\.(?:py|so|pyd),")
+_SHARED_LIBRARY = lazy_pattern(
+    r"(?m)^(?!\w+\.libs/)[^,\n]*(?:/lib[^,./]*\.so|\.dll|\.dylib)[.\d]*,"
+)
 
 
 class Version(NamedTuple):
@@ -121,6 +127,26 @@ def required_versions(distributions: Iterable[str]) -> dict[str, str]:
                 versions[name] = _read_metadata(installed[name]).version
                 unread.append(name)
     return versions
+
+
+def may_have_run(distribution: str) -> bool:
+    """Return whether this process may have used an installed distribution."""
+    if distribution in sys.modules:
+        return True
+    packages = _packages_to_import(_installed_distributions().get(distribution, ""))
+    return packages is None or any(package in sys.modules for package in packages)
+
+
+@lru_cache(MAX_MODULES)
+def _packages_to_import(metadata_path: str) -> frozenset[str] | None:
+    """Return a distribution's top-level packages; None if it can be used without importing one.
+
+    That is so if it has a shared library, which native code may load, or if it has only data.
+    """
+    record = os.fsdecode(read_or_empty(metadata_path, "RECORD"))
+    if _SHARED_LIBRARY().search(record):
+        return None
+    return frozenset(_MODULE_FILE().findall(record)) or None
 
 
 def _installed_distributions() -> dict[str, str]:

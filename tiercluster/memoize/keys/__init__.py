@@ -27,5 +27,7 @@ templates         the keys and tags that are written like "user:{id}"
 arguments         the arguments by parameter, without the ignored ones
 trust             signs and checks the inputs that are recorded with a result
 unsigned_traces   which of those inputs may be checked without a trusted signature
+revision_keys     the code in a key, and the key that the same call had with earlier code
+dependencies      the versions of the code in a trace, and the upgrades that were kept
 library_versions  the versions of the libraries that a call uses, and of those that they require
 """

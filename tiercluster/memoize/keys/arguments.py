@@ -181,6 +181,22 @@ class Parameters:
             return self._without_ignored(arguments)
         return arguments
 
+    def with_defaults(self) -> list[Argument]:
+        """Return an argument for each named parameter. Its value is the default, even if empty."""
+        arguments = map(
+            Argument, self._positions_or_keywords, self._names, self._defaults, self._defaults
+        )
+        return [
+            argument
+            for argument, parameter in zip(arguments, self._parameters, strict=True)
+            if parameter.kind not in VARIADIC and argument.name not in self._ignored
+        ]
+
+    def left_out(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
+        """Name the parameters for which a call passes no argument."""
+        passed = self._wrapper_signature.bind(*args, **kwargs).arguments
+        return [name for name in self._names if name not in passed]
+
     def _bind_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Argument]:
         """Match a call to the signature, with one result for each item of *args and **kwargs."""
         values = _bind_with_defaults(self._wrapper_signature, args, kwargs)

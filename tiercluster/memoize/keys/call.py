@@ -6,9 +6,10 @@ from collections.abc import Collection, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from copy import copy
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 from tiercluster.common.clock import monotonic
+from tiercluster.memoize.catalog.revisions import Code
 from tiercluster.memoize.hashing.changes import Fill, Fingerprint
 from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.reach.findings import LibraryUse
@@ -20,6 +21,27 @@ from .arguments import Argument
 
 # Arguments that were hashed together, in that order, each with its fingerprint.
 HashedArguments = Sequence[tuple[Argument, Fingerprint]]
+
+
+class ItemKey(NamedTuple):
+    """What the key of a batch's item is made of, if the item holds code, paths or tensors.
+
+    Attributes:
+        code_digest: The hash of the first class or function in the item, if there is one.
+        inputs: The hashes of the item alone, and of what it holds.
+        passed_code: The user's classes and functions in the item.
+    """
+
+    code_digest: bytes | None
+    inputs: Mapping[Symbol, bytes]
+    passed_code: Mapping[Symbol, Any]
+
+
+class KeptKey(NamedTuple):
+    """Says that a call has the key that it would have had with ``earlier`` code."""
+
+    present: Code
+    earlier: Code
 
 
 class Call:
@@ -35,6 +57,10 @@ class Call:
             files or environment variables (`calls/variants.py`).
         inputs: The hashes of the arguments and of the external inputs.
         arguments: The arguments that the key covers.
+        passed_code: The user's classes and functions in those arguments.
+        shared_call: For an item of a batch, the call without any items.
+        item_key: For such an item, what it adds to the shared call's key, if anything.
+        kept_key: Set on the copy of a call that looks for a result from before a kept change.
         hashed_arguments: The mutable arguments with their fingerprints, to compare after the run.
             In a batch, each item has a list of its own.
         paths: The file paths found in the arguments.
@@ -64,6 +90,10 @@ class Call:
     inputs: Mapping[Symbol, bytes] = MappingProxyType({})
 
     arguments: Sequence[Argument] = ()
+    passed_code: Mapping[Symbol, Any] = MappingProxyType({})
+    shared_call: Call | None = None
+    item_key: ItemKey | None = None
+    kept_key: KeptKey | None = None
     hashed_arguments: Sequence[HashedArguments] = ()
     paths: Sequence[str] = ()
     has_tensors = False

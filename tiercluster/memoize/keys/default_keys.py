@@ -44,7 +44,7 @@ from tiercluster.values.result_keys import with_variant
 
 from .argument_hashes import ArgumentHasher, argument_symbol
 from .arguments import Argument
-from .call import Call
+from .call import Call, ItemKey
 from .code_hashes import CodeHasher
 from .errors import ImportedLate, NoKey, UntestedPython
 from .external_inputs import ExternalInputs
@@ -217,6 +217,7 @@ class DefaultKeys:
 
         # An argument may be a function, or an instance of one of the user's classes.
         if passed_code:
+            call.passed_code = passed_code
             all_code, code_digests = self.code.hash_definitions(
                 passed_code, all_code, batch_cache={}
             )
@@ -280,15 +281,17 @@ class DefaultKeys:
 
     def _set_key(self, call: Call) -> None:
         """Assemble the key of a call whose inputs have all been hashed."""
-        # Hot path: `map` and `zip` turn the symbols into plain strings without a Python loop.
-        inputs = sorted(zip(map(str, call.inputs), call.inputs.values(), strict=True))
         if call.reachable_code:  # the first of these is the function's own code
-            digest = digest_of([call.reachable_code[0].digest, inputs])
+            code_digest = call.reachable_code[0].digest
         else:  # an item of a batch, whose code is hashed separately
-            digest = digest_of([inputs])
+            code_digest = None
 
-        call.key = _format_key(call, digest)
+        call.key = format_key(call, hash_key_inputs(code_digest, call.inputs))
         # List the call as being in progress until it is garbage collected.
+        self._calls.add(ref(call, self._calls.discard))
+
+    def list_as_in_progress(self, call: Call) -> None:
+        """Let `calls_in_progress` return a copy of a call, until it is garbage collected."""
         self._calls.add(ref(call, self._calls.discard))
 
     def with_inputs(self, call: Call, digests: Mapping[Symbol, bytes]) -> Call:
@@ -311,8 +314,7 @@ class DefaultKeys:
         other = copy(call)
         other.variant = variant
         other.key = with_variant(str(call.key), variant)
-        # List the copy as a call in progress until it is garbage collected.
-        self._calls.add(ref(other, self._calls.discard))
+        self.list_as_in_progress(other)
         return other
 
     # --- parts of a key -------------------------------------------------------------------------
@@ -425,6 +427,7 @@ class DefaultKeys:
             call.key = call.group_prefix + key_suffix
 
             # 3. Fill in the rest of the item's call, mostly from the shared call.
+            call.shared_call = shared
             call.version = shared.version
             call.reachable_code = shared.reachable_code
             call.modules = shared.modules
@@ -574,9 +577,11 @@ class DefaultKeys:
         # 2. Add the item's files and ``depends_on``. That gives a key for the item alone.
         call.inputs = digests | self.external.evaluate_dependencies(call)
         item_key = self.complete(call).key
+        code_digest = item_code[0].digest if item_code else None
+        call.item_key = ItemKey(code_digest, call.inputs, item_hasher.definitions)
 
         # 3. Combine that key with the part that all items share, and list the shared code again.
-        call.key = _format_key(call, digest_of([shared_key_suffix, item_key]))
+        call.key = format_key(call, digest_of([shared_key_suffix, item_key]))
         call.reachable_code = all_code
 
     # --- imports that only some calls carry out (see `reach.imports`) ---------------------------
@@ -721,7 +726,14 @@ def _no_variables() -> dict[str, str]:
     return {}
 
 
-def _format_key(call: Call, inputs_digest: bytes) -> str:
+def hash_key_inputs[S: str](code_digest: bytes | None, inputs: Mapping[S, bytes]) -> bytes:
+    """Combine the hashes of a call's code and inputs into the last part of its key."""
+    # Hot path: `map` and `zip` turn the symbols into plain strings without a Python loop.
+    pairs = sorted(zip(map(str, inputs), inputs.values(), strict=True))
+    return digest_of([pairs] if code_digest is None else [code_digest, pairs])
+
+
+def format_key(call: Call, inputs_digest: bytes) -> str:
     # The variant takes the place of the last of the 32 digits.
     return f"{call.group_prefix}:{call.version}:{inputs_digest.hex():.31}{call.variant}"
 

@@ -22,19 +22,19 @@ from tiercluster.memoize.caveats import Caveats
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import innermost
-from tiercluster.memoize.code.projects import Home
+from tiercluster.memoize.code.projects import Home, home_at
 from tiercluster.memoize.inputs.input_checks import DEFAULT_CHECKER, InputChecker
 from tiercluster.memoize.reach.tracking import Tracking
 from tiercluster.operations.selectors import KeyPattern
 from tiercluster.platforms.paths import os_path
-from tiercluster.values.classes import module_of
+from tiercluster.values.classes import SCRIPT, module_of
 from tiercluster.values.envelopes import checked_tags
 from tiercluster.values.keys import Key, decode_text, encode_key, own_tag_of
 
 from .call import Call
 from .default_keys import DefaultKeys
 from .errors import NoKey
-from .key_settings import VERSION_LABEL, KeySettings
+from .key_settings import TAGS_LABEL, VERSION_LABEL, KeySettings
 from .templates import KeyTemplate, TemplateBinder
 
 KeyMaker = str | Callable[..., Key] | None
@@ -302,7 +302,7 @@ def _hash_options(
         # Without these two, a result from before they were added would never expire, or could not
         # be invalidated by its tags.
         "option ttl": digest_of(has_ttl),
-        "option tags": digest_of(tag_templates),
+        TAGS_LABEL: digest_of(tag_templates),
     }
 
 
@@ -312,6 +312,12 @@ def _create_caveats(name: str, function: Callable[..., Any]) -> Caveats:
     code = getattr(innermost(function), "__code__", None)
     file_name = code.co_filename if code else None
     return Caveats(name, (name, code, file_name))
+
+
+def prefix_in_script(function: Callable[..., Any], path: str) -> str:
+    """Return the `FunctionKeys.prefix` of a module's function if its file runs as a script."""
+    qualname = _full_name(function).removeprefix(module_of(function))
+    return _key_prefix(SCRIPT + qualname, function, script_location=home_at(path).name)
 
 
 def _key_prefix(name: str, function: Callable[..., Any], script_location: str) -> str:

@@ -14,6 +14,7 @@ from tiercluster.memoize.reach.tracking import Tracking
 from .arguments import Parameters, checked_names
 
 VERSION_LABEL: Final = "option version"  # stands for ``version=`` in explanations
+TAGS_LABEL: Final = "option tags"
 
 
 def tracking_of(

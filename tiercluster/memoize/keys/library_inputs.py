@@ -52,6 +52,7 @@ _ACCESSOR_LIBRARIES = ("pandas", "polars", "xarray")
 _PATCH_CODE = Symbol(SymbolKind.OTHER, "the members that were added to libraries' classes")
 _DOCSTRINGS = Symbol(SymbolKind.OTHER, "docstrings or annotations that a library may read")
 _NAMED_IN_ANNOTATIONS = Symbol(SymbolKind.OTHER, "what the annotations of a function name")
+DOCUMENTATION: Final = frozenset((_DOCSTRINGS, _NAMED_IN_ANNOTATIONS))
 
 
 class _Checklist:

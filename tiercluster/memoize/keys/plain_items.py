@@ -50,6 +50,7 @@ class PlainItemCall(Call):
         self.key = key
 
         shared = items.shared
+        self.shared_call = shared
         self.version = shared.version
         self.reachable_code = shared.reachable_code
         self.modules = shared.modules

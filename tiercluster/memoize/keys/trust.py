@@ -14,6 +14,7 @@ import hmac
 import os
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property, partial
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
@@ -22,6 +23,8 @@ from tiercluster.calls.api import Api
 from tiercluster.common.clock import cpu_time
 from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
+from tiercluster.memoize.catalog.entries import code_version_in
+from tiercluster.memoize.catalog.kept import KeptChanges
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.libraries import PYTHON
 from tiercluster.memoize.hidden_inputs import untracked_option
@@ -47,14 +50,17 @@ from tiercluster.values.signed import VARIABLE
 
 from .call import Call
 from .default_keys import DefaultKeys
+from .dependencies import SeenDependencies, drop_kept_upgrades
 from .errors import listed
 from .function_keys import FunctionKeys
-from .library_versions import LibraryVersions
+from .library_versions import LibraryVersions, note_hit, select_libraries
+from .revision_keys import RevisionKeys
 from .unsigned_traces import InputAllowlist
 
 MAX_REMEMBERED_CALLS: Final = 256  # that have missed only because of a library or a secret
 
 _RECOMPUTES = "does not use its stored result, because of a change to the {}"
+_UNSIGNED = "does not use its stored result, because it cannot verify who has stored it"
 # Changes of these are announced before the function runs, since users may not expect a miss.
 _ANNOUNCED = (Kind.LIBRARY, Kind.PICKLED, Kind.SECRET, Kind.SECRET_IN_FILE)
 _FALLBACK_KEY = secrets.token_bytes()  # the signing key if none can be kept on the disk
@@ -71,6 +77,13 @@ class _Changes(NamedTuple):
     are_forbidden: bool = False
 
 
+class Refusal(NamedTuple):
+    """A warning that a stored result is not used, and whether only libraries have changed."""
+
+    caveat: Caveat
+    is_upgrade: bool
+
+
 class Trust:
     """Signs and checks the traces of one function.
 
@@ -83,6 +96,8 @@ class Trust:
 
     Attributes:
         libraries: Records and compares the versions of the function's libraries.
+        dependencies: Those of the results that were accepted or stored.
+        kept_changes: The changes that users have declared harmless, as far as they are known.
     """
 
     def __init__(self, api: Api, keys: FunctionKeys, ttl_s: float | None = None) -> None:
@@ -90,6 +105,11 @@ class Trust:
         self._ttl_s = ttl_s
         self._keys = keys
         self.libraries = LibraryVersions(keys.scheme.input_checker)
+        self.dependencies = SeenDependencies()
+        self.kept_changes = KeptChanges()
+        self._revision_keys = None
+        if isinstance(keys.scheme, DefaultKeys):
+            self._revision_keys = RevisionKeys(keys.scheme)
         self._calls_by_key = WeakValueDictionary[bytes, Call]()  # the calls in progress
 
         # The traces of pickled results often list the same library versions and nothing else. Once
@@ -100,7 +120,7 @@ class Trust:
         self._generators_by_call = Recent[bytes, list[str]](MAX_REMEMBERED_CALLS)
         # For each key that has recently missed because of a changed library or secret, that change.
         # The user is warned about it before the function runs.
-        self._changes_to_announce = Recent[bytes, Sequence[Input]](MAX_REMEMBERED_CALLS)
+        self._changes_to_announce = Recent[bytes, _Changes | None](MAX_REMEMBERED_CALLS)
 
     def needs_signature(self, data: bytes) -> bool:
         """Return whether `sign` ties this serialized trace to the key of one call.
@@ -130,19 +150,21 @@ class Trust:
                 del entries[index]
 
         # The results in a batch mostly have the same trace, so check each distinct trace only once.
-        accepted_traces = set[bytes]()
+        accepted_traces = set[object]()
         for index, entry in list(entries.items()):
             signed = entry.metadata.trace
             if not signed:
                 continue  # the result has no inputs to check
 
-            without_signature = signed[:-SIGNATURE_BYTES]  # each result has its own signature
-            if without_signature in accepted_traces:
+            verdict_key: object = signed[:-SIGNATURE_BYTES]  # each result has its own signature
+            if self.kept_changes.has_upgrades:  # which apply only to the results of some code
+                verdict_key = verdict_key, code_version_in(keys[index])
+            if verdict_key in accepted_traces:
                 continue
 
             is_valid = yield from self.accepts(keys[index], signed)
             if is_valid:
-                accepted_traces.add(without_signature)
+                accepted_traces.add(verdict_key)
             else:
                 del entries[index]
 
@@ -193,17 +215,21 @@ class Trust:
 
         # A trace that lists only libraries can be checked quickly. Any other needs a full check.
         if not self._passes_quick_check(trace):
-            changed = yield from self._find_changes_without_blocking(
+            changes = yield from self._find_changes_without_blocking(
                 encoded_key, signed_trace, trace
             )
-            if changed:
-                self._note_refusal(encoded_key, changed)
+            if changes.inputs:
+                self._note_refusal(encoded_key, changes)
                 return False
+
+        self.dependencies.add(trace)
+        if trace.libraries.used:
+            note_hit(trace.libraries)
 
         # A call may have several stored results. Refusing an earlier one may have queued a warning
         # that the function must run again. This result is a hit, so cancel that warning.
         if self._changes_to_announce:
-            self._changes_to_announce.put(without_variant(encoded_key), ())
+            self._changes_to_announce.put(without_variant(encoded_key), None)
 
         # The hit must advance random generators and streams as the original run did.
         if trace.generator_changes:
@@ -217,6 +243,8 @@ class Trust:
 
     def _passes_quick_check(self, trace: Trace) -> bool:
         """Return whether a trace lists only unchanged libraries, so that its call is not needed."""
+        if self.kept_changes.has_upgrades:
+            return False
         if trace.libraries.used and self.libraries.find_changed(trace.libraries):
             return False
         if not trace.inputs:
@@ -227,7 +255,7 @@ class Trust:
 
     def _find_changes_without_blocking(
         self, encoded_key: bytes, signed_trace: bytes, trace: Trace
-    ) -> Procedure[Sequence[Input]]:
+    ) -> Procedure[_Changes]:
         """Return the inputs of a stored result that have changed, or that are unsafe to check.
 
         ``trace`` lists those inputs. ``signed_trace`` is the same list as stored, with its
@@ -235,7 +263,7 @@ class Trust:
         """
         call = self._find_call(encoded_key)
         if call is None:  # We cannot tell what is safe to check, so report everything as changed.
-            return (*trace.inputs, *trace.libraries.used)
+            return _Changes((*trace.inputs, *trace.libraries.used))
 
         find_changes = partial(self._find_changes, call, signed_trace, trace)
         changes: _Changes
@@ -251,38 +279,33 @@ class Trust:
         lists_only_versions = all(recorded.kind is Kind.PICKLED for recorded in trace.inputs)
         if lists_only_versions and not changes.inputs:
             self._verified_versions = trace.inputs
-        return changes.inputs
+        return changes
 
-    def _note_refusal(self, encoded_key: bytes, changed: Sequence[Input]) -> None:
+    def _note_refusal(self, encoded_key: bytes, changes: _Changes) -> None:
         """Remember that a result was refused, for later lookups and for `announce_changes`."""
         # The same call may have further results, computed from other states of its inputs. Now that
         # inputs are known to vary, have later lookups try those results too.
         if self._keys.scheme.has_variants:
             self._keys.scheme.searches_all_variants = True
 
-        if all(recorded.kind in _ANNOUNCED for recorded in changed):
-            self._changes_to_announce.put(without_variant(encoded_key), changed)
+        if all(recorded.kind in _ANNOUNCED for recorded in changes.inputs):
+            self._changes_to_announce.put(without_variant(encoded_key), changes)
 
-    def announce_changes(self, calls: Iterable[Call]) -> None:
-        """Warn if calls that are about to run have missed only because of a library or a secret.
-
-        The warning is logged at once, so that the user can stop a run that would cost money.
-        """
+    def explain_refusals(self, calls: Iterable[Call]) -> list[Refusal]:
+        """Describe why calls have missed, if that was only because of libraries or secrets."""
         if not self._changes_to_announce:
-            return
+            return []
 
-        for call in calls:
-            encoded_key = self._api.space.encode_key(call.key)
-            changed = self._changes_to_announce.get(without_variant(encoded_key))
-            if changed:
-                self._keys.caveats.add(_describe_changes(changed))
-        self._keys.caveats.log()
+        keys = [without_variant(self._api.space.encode_key(call.key)) for call in calls]
+        all_changes = filter(None, map(self._changes_to_announce.get, keys))
+        return list(dict.fromkeys(map(_describe_changes, all_changes)))
 
-    def with_generator_states(self, call: Call) -> Call | None:
+    def with_generator_states(self, call: Call, missed: Call | None = None) -> Call | None:
         """Give a call a new key if it has missed because its stored result used another seed.
 
         A program may loop over ``random.seed(n)``, and make the same call each time. One key has
         room for only a few results, so the new key also covers the states of the random generators.
+        If it is a copy of the call with a kept key that has missed, pass that as ``missed``.
 
         Returns:
             A copy of the call with the new key. None if the call has missed for another reason, or
@@ -292,7 +315,7 @@ class Trust:
         if not self._generators_by_call or not isinstance(scheme, DefaultKeys):
             return None
 
-        states = self._current_generator_states(call)
+        states = self._current_generator_states(missed or call)
         key_covers_all_states = states.keys() <= call.inputs.keys()  # also if there are none
         if key_covers_all_states:
             return None
@@ -343,8 +366,18 @@ class Trust:
         if has_other_seed:  # The caller will then try a key that includes the generators' states.
             self._note_generators(call, trace)
 
-        changed_libraries = self.libraries.find_changed_for(trace.libraries, call)
-        return _Changes([*changed, *changed_libraries])
+        changed += self.libraries.find_changed_for(trace.libraries, call)
+        if self.kept_changes.has_upgrades and self._revision_keys is not None:
+            present = self._revision_keys.code_of(call)
+            earlier = call.kept_key.earlier if call.kept_key else present
+            paths = self.kept_changes.ancestors_of(present).get(earlier, ())
+
+            own_trace = replace(
+                trace, libraries=select_libraries(trace.libraries, call.library_packages)
+            )
+            checker = self._keys.scheme.input_checker
+            return _Changes(drop_kept_upgrades(changed, own_trace, paths, checker))
+        return _Changes(changed)
 
     def _note_generators(self, call: Call, trace: Trace) -> None:
         """Note the random generators of a stored result that was computed with another seed.
@@ -435,17 +468,24 @@ def _is_older_than(limit_s: float, stored_ttl_s: float | None, remaining_s: floa
     return stored_ttl_s - remaining_s > limit_s
 
 
-def _describe_changes(changed: Sequence[Input]) -> Caveat:
-    """Return the warning that a result is computed again for other libraries or secrets."""
+def _describe_changes(changes: _Changes) -> Refusal:
+    """Describe why a result is computed again, although its code and its data are unchanged."""
+    if changes.are_forbidden:
+        remedy = f"To share such results, set {VARIABLE} to a secret that you both have"
+        return Refusal(Caveat(_UNSIGNED, remedy=remedy), is_upgrade=False)
+
     # A library is listed twice if the result's pickle needs it, too.
+    changed = changes.inputs
     pickled = [recorded for recorded in changed if recorded.kind is Kind.PICKLED]
-    changes = listed(list(dict.fromkeys(recorded.change for recorded in pickled or changed)))
+    subject = listed(list(dict.fromkeys(recorded.change for recorded in pickled or changed)))
     if pickled:
         remedy = "To keep results across upgrades, return plain data instead of a library's objects"
     else:
         option = untracked_option(recorded.option for recorded in changed)
         remedy = f"If that change cannot affect the result, pass {option} to use the result again"
-    return Caveat(_RECOMPUTES, changes, remedy)
+
+    is_upgrade = all(recorded.kind in (Kind.LIBRARY, Kind.PICKLED) for recorded in changed)
+    return Refusal(Caveat(_RECOMPUTES, subject, remedy), is_upgrade)
 
 
 def _prepare_generator_changes(trace: Trace) -> None:

@@ -188,6 +188,15 @@ def _symbol_for_extension(
     return Symbol(first.kind, " and ".join([first.name, *others]))
 
 
+def symbols_of_items(reach: Reach) -> list[Symbol]:
+    """Name the lookups whose items a function's arguments select, such as "documents[n]"."""
+    return [
+        _symbol_of_item(variable.ref.symbol, prefix)
+        for variable in reach.indexed_variables.values()
+        for prefix in _group_by_item(variable.argument_chains)
+    ]
+
+
 def _symbol_of_item(variable: Symbol, lookups: LookupChain) -> Symbol:
     """Return a name such as "documents[n]" for the item that some lookups select in a variable."""
     return Symbol(variable.kind, variable.name + format_chain(lookups))

@@ -107,6 +107,10 @@ class Tracked(StandsFor):
         """Return the function's `inheritance.Source`; None if it is never cached."""
         raise NotImplementedError
 
+    def _options_for_callers(self) -> tuple[object, ...]:
+        """Return the TTL, tags and so on that a caller's result inherits; empty if it has none."""
+        raise NotImplementedError
+
     def _become(self, new: Any) -> None:
         """Take on the code and the options of a reloaded definition."""
         raise NotImplementedError
