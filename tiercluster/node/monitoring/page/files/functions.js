@@ -44,9 +44,15 @@ function show(told) {
 function rows(one) {
   const namespace = one.namespace || "(default)";
   const narrowNamespace = one.namespace ? h("div", { class: "narrow muted" }, namespace) : null;
+  const notes = [];
+  if (one.uncached) notes.push(["uncached", `Runs uncached: ${plain(one.uncached)}`]);
+  if (one.kept_across?.length) {
+    notes.push(["kept muted", `Results are kept across the change ${one.kept_across.join(", ")}`]);
+  }
+
   const figures = h(
     "tr",
-    { class: one.uncached ? "continued" : null },
+    { class: notes.length ? "continued" : null },
     h("th", { scope: "row" }, one.label, narrowNamespace),
     h("td", { class: "wide words" }, namespace),
     h("td", { class: "wide" }, count(one.results)),
@@ -55,10 +61,8 @@ function rows(one) {
     h("td", {}, count(one.hits)),
     h("td", {}, one.saved_s <= -1 ? `-${duration(-one.saved_s)}` : duration(one.saved_s)),
   );
-  if (!one.uncached) return [figures];
-
-  const reason = `Runs uncached: ${plain(one.uncached)}`;
-  return [figures, h("tr", {}, h("td", { class: "uncached", colspan: "7" }, reason))];
+  const noteRow = ([kind, text]) => h("tr", {}, h("td", { class: kind, colspan: "7" }, text));
+  return [figures, ...notes.map(noteRow)];
 }
 
 $("more-functions").addEventListener("click", () => {
