@@ -1,0 +1,190 @@
+"""`tiercluster outdated` and `keep`, as real processes in a user's project."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.harness.process import WAIT_TIMEOUT_S, environment
+from tests.harness.projects import fill
+from tests.harness.served_cluster import ServedCluster
+
+STEPS = """
+    import logging
+    import tiercluster
+
+    cache = tiercluster.connect($options)
+    log = logging.getLogger(__name__)
+
+    class Cleaner:
+        @cache.cached
+        def clean(self, text):
+            log.info("$message")
+            print("computing clean")
+            return text.strip()
+
+    @cache.batched
+    def lengths(texts):
+        log.info("$message")
+        print("computing lengths")
+        return [len(text) for text in texts]
+
+    def main():
+        Cleaner().clean(" tea ")
+        lengths(["tea", "coffee"])
+
+    $ending
+"""
+GUARDED = 'if __name__ == "__main__":\n    main()'
+
+
+class Shop:
+    def __init__(self, root: Path) -> None:
+        self.path = root / "shop"
+        self.path.mkdir()
+        self.env = environment(HOME=str(root), XDG_CACHE_HOME=str(root / "cache"))
+
+    def write(self, name: str, message: str, options: str = "", ending: str = GUARDED) -> None:
+        (self.path / name).parent.mkdir(exist_ok=True)
+        (self.path / name).write_text(fill(STEPS, message=message, options=options, ending=ending))
+
+    def python(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            [sys.executable, "-B", *arguments],
+            cwd=self.path,
+            env=self.env,
+            capture_output=True,
+            text=True,
+            timeout=4 * WAIT_TIMEOUT_S,
+            check=False,
+        )
+
+    def cli(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        return self.python("-m", "tiercluster", *arguments)
+
+    def computed(self, *arguments: str) -> list[str]:
+        done = self.python(*arguments)
+        assert done.returncode == 0, done.stderr
+        return re.findall(r"computing (\w+)", done.stdout)
+
+    def paste(self, text: str) -> str:
+        """Run the first `keep` command in a text, and return its output."""
+        done = self.cli(*shlex.split(re.findall(r"tiercluster (keep .*)", text)[0]))
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+
+@pytest.fixture
+def shop(tmp_path: Path) -> Shop:
+    return Shop(tmp_path)
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    ("file", "job", "target"),
+    [
+        ("steps.py", "steps.py", "steps"),
+        ("steps.py", "steps.py", "steps.py"),
+        ("steps.py", "-m steps", "steps"),
+        ("app/steps.py", "-m app.steps", "app"),
+    ],
+)
+def test_one_pasted_command_keeps_a_whole_commit(
+    shop: Shop, file: str, job: str, target: str
+) -> None:
+    shop.write(file, "old")
+    assert shop.computed(*job.split()) == ["clean", "lengths"]
+
+    shop.write(file, "new")
+    preview = shop.cli("outdated", target)
+    assert preview.returncode == 1, preview.stderr
+    assert "computing" not in preview.stdout + preview.stderr
+    assert "That sets aside 2 results" in preview.stdout
+
+    shop.paste(preview.stdout)
+    assert shop.computed(*job.split()) == []
+
+
+@pytest.mark.slow
+def test_a_change_is_shown_kept_and_undone_on_a_cluster(shop: Shop, served: ServedCluster) -> None:
+    shop.env["TIERCLUSTER_CLUSTER"] = served.address
+    shop.write("steps.py", "old", options="namespace='shop'")
+    shop.computed("-m", "steps")
+    assert shop.cli("outdated", "steps").returncode == 0
+
+    shop.write("steps.py", "new", options="namespace='shop'")
+    assert shop.cli("outdated", "steps", "--min-cost", "1h").returncode == 0
+    document = json.loads(shop.cli("outdated", "steps", "--json").stdout)
+    assert [(each["function"], each["results"]) for each in document["outdated"]] == [
+        ("steps.Cleaner.clean", 1),
+        ("steps.lengths", 2),
+    ]
+    assert document["outdated"][1]["code"] == ["function steps.lengths"]
+
+    confirmation = shop.paste(document["keep_command"])
+    shop.paste(document["keep_command"])  # which does no harm
+    assert shop.cli("outdated", "steps").returncode == 0
+    assert "kept across the change steps.lengths:" in shop.cli("functions").stdout
+
+    shop.paste(confirmation)
+    assert shop.computed("-m", "steps") == ["clean"]
+
+
+@pytest.mark.slow
+def test_a_command_is_refused_after_a_further_edit(shop: Shop) -> None:
+    shop.write("steps.py", "old")
+    shop.computed("-m", "steps")
+    shop.write("steps.py", "new")
+    command = json.loads(shop.cli("outdated", "steps", "--json").stdout)["keep_command"]
+
+    shop.write("steps.py", "newer")
+    done = shop.cli(*shlex.split(command)[1:])
+    assert (done.returncode, "run `tiercluster outdated` again" in done.stderr) == (4, True)
+    assert shop.computed("-m", "steps") == ["clean", "lengths"]
+
+
+@pytest.mark.slow
+def test_a_script_without_a_guard_is_judged_up_to_its_first_miss(shop: Shop) -> None:
+    shop.write("steps.py", "old", ending="main()")
+    shop.computed("steps.py")
+    shop.write("steps.py", "new", ending="main()")
+
+    preview = shop.cli("outdated", "steps")
+    assert "Cannot judge steps.py: importing it calls a cached function" in preview.stdout
+    assert "computing" not in preview.stdout + preview.stderr
+    shop.paste(preview.stdout)
+    assert shop.computed("steps.py") == []
+
+
+@pytest.mark.slow
+def test_code_without_a_file_is_kept_by_the_command_from_explain(shop: Shop) -> None:
+    def cell(message: str, ending: str) -> list[str]:
+        return ["-c", fill(STEPS, message=message, options="directory='own'", ending=ending)]
+
+    shop.computed(*cell("old", "main()"))
+    command = shop.python(*cell("new", "print(lengths.explain(['tea']).keep_command)")).stdout
+    assert "changed: function __main__.lengths" in shop.paste(command)
+    assert shop.computed(*cell("new", "main()")) == ["clean"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("arguments", "code", "text"),
+    [
+        ("outdated missing", 4, "no module missing"),
+        ("outdated broken", 2, "cannot import broken: ZeroDivisionError"),
+        ("outdated study.ipynb", 2, "keep_command"),
+        ("keep steps.lengths", 2, "does not name a change"),
+        ("keep steps.lengths:0123456789", 4, "was not found"),
+    ],
+)
+def test_a_mistake_is_named(shop: Shop, arguments: str, code: int, text: str) -> None:
+    (shop.path / "broken.py").write_text("1 / 0")
+    done = shop.cli(*arguments.split())
+    assert (done.returncode, text in done.stderr) == (code, True), done.stderr
