@@ -11,16 +11,20 @@ are in `allowed`.
 
 A long list is stored in a compact form, such as `columns`. The data of arrays and tables is not in
 the CBOR, but in `sections` that follow it.
+
+An object that occurs twice is written twice. If it has to come back as one object, each copy is
+marked with the same number, and the reader replaces the later copies by the first.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextvars import ContextVar
 from datetime import UTC, date, datetime
 from fractions import Fraction
 from functools import partial
 from itertools import batched, islice
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 import cbor2
@@ -92,6 +96,7 @@ _GROUPS_MARKER = "groups"  # a list that is stored by `split_groups`
 _BLOCKS_MARKER = "blocks"  # a list that is stored as several shorter ones
 _PACKED_MARKER = "packed"  # a list that is stored by `Shape.packed`
 _PAIRS_MARKER = "pairs"  # an object whose components are dealt alternately into two lists
+_SAME_MARKER = "same"  # a copy of an object that occurs several times, with that object's number
 
 _JSON_PRIMITIVE_TYPES = PRIMITIVE_TYPES - {bytes}
 _FIXED_SIZE_TYPES = PRIMITIVE_TYPES - STRING_TYPES - {int}
@@ -114,6 +119,24 @@ _DEPTH_LEFT_WHERE_COLUMNS_END = MAX_DEPTH - MAX_COLUMNS_DEPTH
 _TOO_DEEP_MESSAGE = f"it is nested more than {MAX_DEPTH} levels deep, or contains itself"
 
 
+class WithRepeats(NamedTuple):
+    """A value to encode, and the ids of the objects in it that must each be read back as one."""
+
+    value: Any
+    repeated_ids: Collection[int]
+
+
+class _FirstCopy(NamedTuple):
+    """The first decoded copy of an object that occurs several times, and its encoded size."""
+
+    item: Any
+    size_bytes: int
+
+
+# A reader sets this to an empty dict for each value whose marked copies are to become one object.
+first_copies = ContextVar[dict[int, _FirstCopy] | None]("tiercluster_first_copies", default=None)
+
+
 def dumps(value: Any) -> tuple[bytes | list[Piece], Sequence[Sequence[Piece]]]:
     """Encode a value, and return its CBOR and the pieces of each of its `sections`.
 
@@ -126,7 +149,11 @@ def dumps(value: Any) -> tuple[bytes | list[Piece], Sequence[Sequence[Piece]]]:
     if _is_plain(value):
         return _ENCODER.encode(value), ()
 
-    converter = _Converter()
+    repeated_ids: Collection[int] = ()
+    if type(value) is WithRepeats:
+        value, repeated_ids = value
+
+    converter = _Converter(repeated_ids)
     plain = converter.convert(value, MAX_DEPTH)
     return _ENCODER.encode(plain), converter.sections
 
@@ -169,8 +196,10 @@ class _Converter:
         sections: The pieces of each array so far. Arrays are stored outside the CBOR.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, repeated_ids: Collection[int]) -> None:
         self.sections: list[Sequence[Piece]] = []
+        self._repeated_ids = repeated_ids
+        self._numbers_by_id: dict[int, int] = {}
         self._shared = SharedParts()
         self._joined_chars = 0
 
@@ -191,11 +220,18 @@ class _Converter:
         self._shared.count_items(ITEMS_PER_OBJECT)
         was_repeating = self._shared.is_repeating
         self._shared.enter(value)
+        is_marked = id(value) in self._repeated_ids
+        if is_marked:
+            depth_left -= 1  # The mark is a level of its own.
         if cls is list:
             plain = self._convert_list(value, depth_left)
         else:
             plain = self._convert_object(value, depth_left)
         self._shared.is_repeating = was_repeating
+
+        if is_marked:
+            number = self._numbers_by_id.setdefault(id(value), len(self._numbers_by_id))
+            return _named(_SAME_MARKER, number, plain)
         return plain
 
     def _convert_object(self, value: Any, depth_left: int) -> Any:
@@ -288,7 +324,9 @@ class _Converter:
         """Convert a long list in the first form that suits it, or else item by item."""
         self._shared.count_items(len(items))
         cls = type(items[0])
-        if not have_one_type(items):
+        if self._repeated_ids and any(id(item) in self._repeated_ids for item in items):
+            compact = None  # Columns have no place for an item's mark.
+        elif not have_one_type(items):
             compact = self._as_groups(items, type, depth_left)
         elif cls in PRIMITIVE_TYPES:
             compact = self._as_packed_primitives(items, depth_left)
@@ -515,6 +553,24 @@ def _decode_pairs(class_name: Any, firsts: Any, seconds: Any) -> Any:
     return find_shape(cls).make(cls, *components)
 
 
+def _decode_same(number: Any, copy: Any) -> Any:
+    """Return the first copy of an object that occurs several times, in place of a later one."""
+    copies = first_copies.get()
+    if copies is None:
+        return copy
+
+    # If a small copy could stand for a large one, a few forged bytes could double a value again
+    # and again.
+    cbor, sections = dumps(copy)
+    cbor_pieces: Sequence[Piece] = [cbor] if isinstance(cbor, bytes) else cbor
+    size_bytes = sum(len(piece) for pieces in (cbor_pieces, *sections) for piece in pieces)
+
+    first = copies.setdefault(require_type(int, number), _FirstCopy(copy, size_bytes))
+    if type(first.item) is not type(copy) or first.size_bytes != size_bytes:
+        raise ValueError("the stored copies of an object differ")
+    return first.item
+
+
 _COMPACT_DECODERS: Final[dict[str, Callable[..., Any]]] = {
     _COLUMNS_MARKER: partial(_decode_columns, _columns_for),
     _PACKED_MARKER: partial(_decode_columns, _packing_for),
@@ -524,4 +580,5 @@ _COMPACT_DECODERS: Final[dict[str, Callable[..., Any]]] = {
     _GROUPS_MARKER: join_groups,
     _BLOCKS_MARKER: _decode_blocks,
     _PAIRS_MARKER: _decode_pairs,
+    _SAME_MARKER: _decode_same,
 }

@@ -33,9 +33,11 @@ from tiercluster.memoize.inputs.traces import Input, Kind, Root, version_input
 from tiercluster.platforms.paths import SEPARATORS, is_remote, os_path
 from tiercluster.values import signed
 from tiercluster.values.classes import WouldBeLost, current_scope, module_of
+from tiercluster.values.converter import WithRepeats, first_copies
 from tiercluster.values.derived_shapes import needs_type_arguments
-from tiercluster.values.encodings import ENVELOPE, SIGNED
+from tiercluster.values.encodings import ENVELOPE, RAW, SIGNED
 from tiercluster.values.envelopes import Large
+from tiercluster.values.identities import find_repeated_objects
 from tiercluster.values.pieces import Piece
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import ValueCodec
@@ -168,9 +170,15 @@ class ResultCodec(ValueCodec):
                 raise  # a pickle would have the same problem, so do not suggest one
             raise _error_suggesting_pickle(error) from error
 
-        if can_pickle and new_modules.define_an_encoded_class():
-            with suppress(SerializationError):  # only a pickle imports its modules when it is read
+        # Only a pickle imports its modules when it is read. It is also the quicker way to keep an
+        # object that occurs twice from coming back as two.
+        repeated_ids = find_repeated_objects(value) if flags != RAW else ()
+        if can_pickle and (repeated_ids or new_modules.define_an_encoded_class()):
+            with suppress(SerializationError):
                 return self._draft_pickle(value, encoded_key)
+
+        if repeated_ids:
+            data, flags = self._encode_exactly(WithRepeats(value, repeated_ids))
         return _unsigned_draft(data, flags)
 
     def _encode_exactly(self, value: Any) -> tuple[bytes | Large, int]:
@@ -237,6 +245,7 @@ class ResultCodec(ValueCodec):
 
     def decode(self, data: Any, flags: int, encoded_key: bytes = b"") -> Any:
         """Decode a stored result. A pickle is loaded only after its signature has been verified."""
+        token = first_copies.set({})
         try:
             if flags != SIGNED:  # it is not a pickle
                 return super().decode(data, flags)
@@ -249,6 +258,8 @@ class ResultCodec(ValueCodec):
         except SerializationError as error:
             self._failures.put(encoded_key, str(error))  # to explain the miss that follows
             raise
+        finally:
+            first_copies.reset(token)
 
     def take_failure(self, encoded_key: bytes) -> str | None:
         """Return and forget why this key's value could not be decoded; None if it could."""
