@@ -20,6 +20,7 @@ from tiercluster.values.digests import digest, remembered
 from tiercluster.values.sections import Buffer, Section
 from tiercluster.values.shapes import Shape
 
+from .arrow_maps import map_names_in, maps_in, with_map_names
 from .ipc import validate_and_measure_padding
 
 try:
@@ -611,7 +612,36 @@ def _slice_main_buffer(array: Any, *, item_bytes: int, item_count: int) -> memor
     return _as_byte_view(array.buffers()[1])[start:end]
 
 
-# --- Columns and arrays ---------------------------------------------------------------------------
+# --- Tables, columns and arrays -------------------------------------------------------------------
+
+
+def _encode_table(table: Any) -> list[Any]:
+    """Return what to store for a table: its data, and any names that Arrow's reader would drop."""
+    map_names = map_names_in(table.schema)
+    return [StreamSection(table)] if map_names is None else [StreamSection(table), map_names]
+
+
+def _decode_table(cls: type, section: Any, map_names: Any = None) -> Any:
+    table = read_stream(section)
+    return table if map_names is None else with_map_names(table, map_names)
+
+
+def _reduce(item: Any) -> Any:
+    """Pickle data with maps in our own format, since Arrow's pickle changes the type of a map."""
+    cls = type(item)
+    arrow_types = item.schema.types if hasattr(item, "schema") else [item.type]
+    if cls not in SHAPES or not maps_in(arrow_types):
+        return NotImplemented
+
+    section, *others = SHAPES[cls].components(item)
+    try:
+        return _unpickle, (cls, b"".join(section.buffers()), *others)
+    except TypeError, ValueError:  # Our format refuses some types, such as unions.
+        return NotImplemented
+
+
+def _unpickle(cls: type, stream: bytes, *others: Any) -> Any:
+    return SHAPES[cls].make(cls, memoryview(stream), *others)
 
 
 def _encode_column(column: Any) -> list[Any]:
@@ -619,19 +649,19 @@ def _encode_column(column: Any) -> list[Any]:
 
     A column has a name if it was taken from a table. The name is kept because `to_pandas` uses it.
     """
-    components: list[Any] = [StreamSection(_column_to_table(column))]
-    if column._name is not None:
-        components.append(column._name)
-    return components
+    section, *map_names = _encode_table(_column_to_table(column))
+    if column._name is None and not map_names:
+        return [section]
+    return [section, column._name, *map_names]
 
 
 def _column_key(column: Any) -> list[Any]:
     return [column._name, *_table_key(_column_to_table(column))]
 
 
-def _decode_column(cls: type, section: Any, name: Any = None) -> Any:
+def _decode_column(cls: type, section: Any, name: Any = None, map_names: Any = None) -> Any:
     """Rebuild a `ChunkedArray` from a stored table that has it as its only column."""
-    table = read_stream(section)
+    table = _decode_table(cls, section, map_names)
     (column,) = table.columns
     if name is None:
         # Make a new object, which does not carry the name of the table's column.
@@ -639,9 +669,9 @@ def _decode_column(cls: type, section: Any, name: Any = None) -> Any:
     return table.rename_columns([require_type(str, name)]).column(0)
 
 
-def _decode_array(cls: type, section: Any, name: Any = None) -> Any:
+def _decode_array(cls: type, section: Any, name: Any = None, map_names: Any = None) -> Any:
     """Rebuild an `Array` from a stored table that has a single column with a single chunk."""
-    (array,) = _decode_column(cls, section).chunks
+    (array,) = _decode_column(cls, section, map_names=map_names).chunks
     if name is not None:
         # An array gets a name only by being taken from a batch.
         batch = pyarrow.RecordBatch.from_arrays([array], [require_type(str, name)])
@@ -655,16 +685,15 @@ _ARRAY_CLASSES = [
     if isinstance(cls, type) and issubclass(cls, pyarrow.Array)
 ]
 SHAPES: Final[dict[type, Shape]] = {
-    pyarrow.Table: Shape(
-        lambda table: [StreamSection(table)],
-        lambda cls, section: read_stream(section),
-        key=_table_key,
-    ),
+    pyarrow.Table: Shape(_encode_table, _decode_table, key=_table_key, pickled=_reduce),
     pyarrow.RecordBatch: Shape(
-        lambda batch: [StreamSection(pyarrow.Table.from_batches([batch]))],
-        lambda cls, section: _table_to_batch(read_stream(section)),
+        lambda batch: _encode_table(pyarrow.Table.from_batches([batch])),
+        lambda cls, *components: _table_to_batch(_decode_table(cls, *components)),
         key=lambda batch: _table_key(pyarrow.Table.from_batches([batch])),
+        pickled=_reduce,
     ),
-    pyarrow.ChunkedArray: Shape(_encode_column, _decode_column, key=_column_key),
-    **dict.fromkeys(_ARRAY_CLASSES, Shape(_encode_column, _decode_array, key=_column_key)),
+    pyarrow.ChunkedArray: Shape(_encode_column, _decode_column, key=_column_key, pickled=_reduce),
+    **dict.fromkeys(
+        _ARRAY_CLASSES, Shape(_encode_column, _decode_array, key=_column_key, pickled=_reduce)
+    ),
 }
