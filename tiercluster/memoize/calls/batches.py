@@ -55,7 +55,7 @@ from tiercluster.values.envelopes import Metadata
 from tiercluster.values.keys import Key
 from tiercluster.values.result_keys import variant_keys
 
-from . import claims, rows
+from . import claims, neighbours, rows
 from .batch_arguments import Batch, BatchParameters
 from .cached_calls import Batching, CachedCalls, Caching, UncachedCalls, why_uncached
 from .call_loader import INPUTS_CHANGED, TimedResult, reason_not_to_store, stopwatch_for_run
@@ -133,6 +133,7 @@ class _BatchRun(NamedTuple):
 
     Attributes:
         rows: The result, split by item.
+        dependent_indexes: The rows that other items may have shaped; see `neighbours`.
         traces: The recorded inputs of each item.
         reason_not_stored: Why the rows must not be stored; None if they may be.
         cost_s: The run time per item.
@@ -140,6 +141,7 @@ class _BatchRun(NamedTuple):
     """
 
     rows: list[Row]
+    dependent_indexes: set[int]
     traces: list[bytes]
     reason_not_stored: str | None
     cost_s: float
@@ -526,6 +528,12 @@ class BatchedCalls(CachedCalls):
         missing_indexes = [index for index, hit in enumerate(hits) if hit is None]
         if missing_indexes:
             return (yield from self._explain_misses(batch, keys, missing_indexes))
+
+        values = yield from self._read_values(keys.item_calls)
+        unusable_count = len(values) - len(neighbours.select_usable(values))
+        if unusable_count:
+            detail = f"{unusable_count} of the rows may depend on items that this call lacks"
+            return self._explainer.explanation("changed", detail)
 
         all_hits = [hit for hit in hits if hit is not None]
         explanation = self._explainer.explain_hits(all_hits, f"{len(hits)} of {len(hits)} items")
@@ -988,7 +996,7 @@ class BatchedCalls(CachedCalls):
             return (yield from self._read_own_or_kept_rows(calls, called_at))
 
         values = yield from self._read_values(calls)
-        cached_rows = rows.select_rows(values)
+        cached_rows = rows.select_rows(neighbours.select_usable(values))
         if cached_rows:
             first_hit = next(call for call in calls if call.key in cached_rows)
             self._count_hits(first_hit, cached_rows.keys(), called_at)
@@ -1288,13 +1296,22 @@ class BatchedCalls(CachedCalls):
         # The modules that the function has imported are part of its keys. Let later calls know.
         yield from run.record_imports(self._catalog, item_calls, self._ttl_s)
 
+        names = self._names_in_code(merged_call)
         return _BatchRun(
             rows=result_rows,
+            dependent_indexes=neighbours.find_dependent_rows(timed.value, names),
             traces=traces,
             reason_not_stored=reason_not_stored,
             cost_s=timed.cost_s / len(item_calls),
             busy_s=None if timed.busy_s is None else timed.busy_s / len(item_calls),
         )
+
+    def _names_in_code(self, call: Call) -> set[str]:
+        """Return the names and strings in the function, and in the code that it uses."""
+        names = _global_names(innermost(self._function))
+        for code in call.reachable_code:
+            names |= code.names.read | code.names.possible_attributes
+        return names
 
     def _run_and_time(self, run: Run, batch: Batch, hashing_s: float) -> Procedure[TimedResult]:
         """Call the user's function on a batch, and measure how long it takes."""
@@ -1388,6 +1405,11 @@ class BatchedCalls(CachedCalls):
         # Most items have the same metadata and inputs, so avoid completing it again for each.
         with_run_details = cache(partial(_with_run_details, run, settings))
 
+        stored_rows = run.rows
+        if run.dependent_indexes:
+            keys = [call.key for call in item_calls]
+            stored_rows = neighbours.with_memberships(run.rows, keys, run.dependent_indexes)
+
         results: list[Storable | Outcome] = []
         for index, (row, metadata) in enumerate(zip(run.rows, item_metadata, strict=True)):
             if metadata is None:  # a request for this item has failed before the run
@@ -1400,14 +1422,15 @@ class BatchedCalls(CachedCalls):
                 continue
 
             row_metadata = with_run_details(metadata, run.traces[index])
-            results.append(Storable(row, item_calls[index], row_metadata, batch_size, has_record))
+            call = item_calls[index]
+            results.append(Storable(stored_rows[index], call, row_metadata, batch_size, has_record))
         return results
 
     def _are_all_storable_alike(
         self, run: _BatchRun, item_metadata: Sequence[Metadata | None]
     ) -> bool:
         """Return whether all rows may be stored without further checks, with the same metadata."""
-        if run.reason_not_stored is not None:
+        if run.reason_not_stored is not None or run.dependent_indexes:
             return False
 
         # Only ``unless=`` can object to numbers. The rows of a batch are all packed, or none is.

@@ -112,7 +112,7 @@ def _check_splittable(result: Any, type_name: str, *, item_count: int) -> None:
 
 
 def _check_one_row_per_item(result: Any, function_name: str, *, item_count: int) -> None:
-    row_count = _count_rows(result)
+    row_count = count_rows(result)
     if item_count == 1 and row_count > 1:
         # A function that calls `squeeze` drops the axis of the items if a batch has only one. It
         # may still be right for the caller's whole list, so this is not a ValueError.
@@ -146,7 +146,7 @@ def _pack_rows(array: Any) -> list[Row] | None:
     return [header + numbers[start : start + part_bytes] for start in starts]
 
 
-def _count_rows(result: Any) -> int:
+def count_rows(result: Any) -> int:
     """Return the number of rows in a result, even in a sparse matrix, which has no `len`."""
     return len(result) if isinstance(result, list | tuple) else int(result.shape[0])
 
@@ -355,8 +355,7 @@ def is_from_sequence(row: Row) -> bool:
 
 def part_of(row: Row) -> Any:
     """Return the data of a row, without the name of its type."""
-    _, part = as_pair(row)
-    return part
+    return as_pair(row)[1]
 
 
 def element_of(row: Row) -> Any:

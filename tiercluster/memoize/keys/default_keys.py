@@ -443,7 +443,7 @@ class DefaultKeys:
                 call.is_watched = shared.is_watched
                 item_identity = identity_digests.get(id(item), {})
                 call.inputs = {item_symbol: fingerprint.digest, **item_identity}
-                self._add_item_contents(call, hasher, code_cache, torch_state)
+                self._add_item_contents(call, shared, hasher, code_cache, torch_state)
                 call.inputs = {**shared.inputs, **call.inputs}
             else:
                 call.inputs = {**shared.inputs, item_symbol: fingerprint.digest}
@@ -542,7 +542,12 @@ class DefaultKeys:
         return PRIMITIVES.difference(self.settings.tracking.hash_by)
 
     def _add_item_contents(
-        self, call: Call, item_hasher: Hasher, code_cache: dict[int, Reach], torch_state: object
+        self,
+        call: Call,
+        shared: Call,
+        item_hasher: Hasher,
+        code_cache: dict[int, Reach],
+        torch_state: object,
     ) -> None:
         """Extend the cache key of one item of a batch to the code, files and tensors in the item.
 
@@ -551,6 +556,7 @@ class DefaultKeys:
 
         Args:
             call: The item's call, which is updated.
+            shared: The call without its items.
             item_hasher: Has hashed the item, and has collected its code, paths and tensors.
             code_cache: The code that earlier items have already hashed.
             torch_state: PyTorch's gradient and autocast settings.
@@ -562,6 +568,14 @@ class DefaultKeys:
         all_code, code_digests = self.code.hash_definitions(
             item_hasher.definitions, shared_code, code_cache
         )
+
+        # Libraries may read more of that code, such as its docstrings, as in a single call.
+        if item_hasher.definitions:
+            call.reachable_code = all_code
+            for symbol, digest in self.libraries.hash_inputs(call).items():
+                if digest != shared.inputs.get(symbol):
+                    code_digests[symbol] = digest
+            all_code = call.reachable_code
 
         # Step 2 reads the files of all code in ``reachable_code``. The shared code's files have
         # been read already, so list only the code that `hash_definitions` has appended.

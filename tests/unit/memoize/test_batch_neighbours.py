@@ -1,0 +1,154 @@
+"""A row of a batched function is what its item would get, whichever items were computed with it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy
+import pandas
+import pyarrow
+import pytest
+
+from tests.harness.memory_node import Memory
+from tests.harness.projects import Project
+
+from .batched import Batched
+
+IDS = {"ada": 2**60 + 1, "bo": None, "cyril": 7}
+CITIES = {"ada": "Rye", "bo": None, "cyril": "Ely"}
+NAMES = list(IDS)
+
+
+def id_frame(names: list[str]) -> Any:
+    return pandas.DataFrame({"name": names, "id": [IDS[name] for name in names]})
+
+
+def id_series(names: list[str]) -> Any:
+    return id_frame(names)["id"]
+
+
+def id_records(names: list[str]) -> Any:
+    return id_frame(names).to_dict("records")
+
+
+def id_array(names: list[str]) -> Any:
+    return numpy.array([IDS[name] or numpy.nan for name in names])
+
+
+def cities(names: list[str]) -> Any:
+    return pandas.Series([CITIES[name] for name in names])
+
+
+def categories(names: list[str]) -> Any:
+    return pandas.DataFrame({"name": pandas.Categorical(names)})
+
+
+def category_codes(names: list[str]) -> Any:
+    return pandas.Categorical(names).codes
+
+
+def arrow_categories(names: list[str]) -> Any:
+    return pyarrow.table({"name": pyarrow.array(names).dictionary_encode()})
+
+
+def padded_lists(names: list[str]) -> Any:
+    width = max(map(len, names))
+    return [[*name.encode(), *[0] * (width - len(name))] for name in names]
+
+
+def padded_array(names: list[str]) -> Any:
+    return numpy.array(padded_lists(names))
+
+
+def padded_by_option(names: list[str], tokenize: Any = None) -> Any:
+    if tokenize:
+        return tokenize(names, padding=True)
+    width = sorted(map(len, names))[-1]
+    return [{"ids": numpy.frombuffer(name.ljust(width).encode(), "u1")} for name in names]
+
+
+def describe(result: Any) -> str:
+    return repr((result, getattr(result, "dtypes", None)))
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        *(id_frame, id_series, id_records, id_array, cities, categories, arrow_categories),
+        *(category_codes, padded_lists, padded_array, padded_by_option),
+    ],
+)
+def test_a_row_is_not_used_without_the_items_that_have_shaped_it(
+    memory: Memory, function: Callable[[list[str]], Any]
+) -> None:
+    batched = Batched(memory, function)
+    batched(NAMES)
+
+    assert describe(batched(NAMES)) == describe(function(NAMES))
+    assert batched.batches == []
+    assert not batched(["bo"], verb="explain")
+
+    for name in NAMES:
+        assert describe(batched([name])) == describe(function([name]))
+        batched([name])
+        assert batched.batches == []
+
+
+def scores(names: list[str]) -> Any:
+    return pandas.Series([None if name == "bo" else 0.5 for name in names])
+
+
+def declared_ids(names: list[str]) -> Any:
+    return pandas.Series([IDS[name] for name in names], dtype="Int64")
+
+
+def declared_categories(names: list[str]) -> Any:
+    return pandas.Series(pandas.Categorical(names, categories=NAMES[::-1]))
+
+
+def pooled_embeddings(names: list[str]) -> Any:
+    return numpy.array([[sum(codes) + 0.5, 0.25] for codes in padded_lists(names)])
+
+
+def counts(names: list[str]) -> Any:
+    return numpy.array([[len(name), name.count("a")] for name in names])
+
+
+@pytest.mark.parametrize(
+    "function", [scores, declared_ids, declared_categories, pooled_embeddings, counts]
+)
+def test_an_independent_row_is_a_hit_by_itself(
+    memory: Memory, function: Callable[[list[str]], Any]
+) -> None:
+    batched = Batched(memory, function)
+    batched(NAMES)
+    assert describe(batched(["ada"])) == describe(function(["ada"]))
+    assert batched.batches == []
+
+
+def test_a_call_with_more_items_computes_only_those(memory: Memory) -> None:
+    batched = Batched(memory, id_frame)
+    batched(["ada", "bo"])
+    assert describe(batched(NAMES)) == describe(id_frame(NAMES))
+    assert batched.batches == [["cyril"]]
+
+
+TOOLS = '''
+    import pydoc
+    from caches import cache
+
+    def weather(city):
+        """$text"""
+
+    @cache.batched
+    def describe(tools):
+        return [pydoc.getdoc(tool) for tool in tools]
+'''
+
+
+def test_an_edit_to_the_docstring_of_an_item_is_noticed(project: Project) -> None:
+    for text in "Tell the weather of today.", "Tell the weather of tomorrow.":
+        app = project.load(TOOLS, text=text)
+        assert app.describe([app.weather]) == [text]
+        assert app.describe.explain([app.weather])
