@@ -30,12 +30,13 @@ from .files import MAX_FILES, status_of
 from .folders import NO_SUFFIX, file_type_of
 from .name_filter import NameFilter
 from .name_index import NameIndex
+from .spelled_paths import find_paths_in
 
 CHUNK_BYTES: Final = 2**16
 MAX_SETTINGS_BYTES: Final = 2**16  # A larger file holds data, whatever its suffix.
 MAX_REMEMBERED: Final = 64  # files whose possible names are kept for later runs
 
-SETTINGS_SUFFIXES: Final = (".json", ".yaml", ".yml", ".toml", ".ini", ".cfg")
+SETTINGS_SUFFIXES: Final = (".json", ".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf")
 # Text formats that may refer to other files. No program locks such a file, so we may open it.
 REFERRING_SUFFIXES: Final = (
     *SETTINGS_SUFFIXES,
@@ -49,7 +50,8 @@ _FIELD_ENDS_TO_NEWLINES = bytes.maketrans(b'"\r\t,;<>|', b"\n" * 8)
 _DOT_OR_SLASH_BY_LETTER = re.compile(rb"[./](?:\d?[A-Za-z]|(?<=[A-Za-z].))")  # unlike in 1.5 or 1/2
 # A word that begins with ``/*`` or ``**`` is a comment or Markdown, not a glob.
 _WORD = lazy_pattern(r"(?<![\w./*-])(?!/\*|\*\*)[\w./*-]+")
-_UNQUOTED_VALUE = lazy_pattern(r"(?:- +)?(?:[\w.-]+ *[:=] *)?(?P<value>.*?)(?: +#.*)?")
+# Where a model hub keeps a download, or its notes on one.
+_DOWNLOAD_FOLDER = lazy_pattern(r"/((models|datasets)--[^/]+|\.cache/huggingface)/")
 
 _remembered_names = Recent[Hashable, set[str]](MAX_REMEMBERED)
 
@@ -66,13 +68,25 @@ def find_paths_named_in(
             tried, since code may join that with other settings into a path.
         is_read_natively: Whether only native code has read it.
     """
-    is_native_table = is_read_natively and path.endswith(TABLE_SUFFIXES) and not is_settings
+    # A downloaded model lists its own files, such as README.md, and knows nothing of the project's.
     working_directory = ""
     directories = dict.fromkeys([working_directory, directory])  # an ordered set
+    if _DOWNLOAD_FOLDER().search(path):
+        directories = {directory: None}
 
+    # A short file that a person may have written is searched for the names that exist.
     found = set[str]()
-    name_filter = NameFilter(directories)
-    for names_in_chunk in _read_possible_names(path, name_filter, is_settings=is_settings):
+    if is_settings or (path.endswith(REFERRING_SUFFIXES) and not path.endswith(TABLE_SUFFIXES)):
+        data = _read_if_short(path)
+        found = find_paths_in(data, directories)
+        if is_settings:
+            words = _WORD().findall(data.replace(b"\0", b"").decode(errors="replace"))
+            return sorted(found.union(_globs_in_each_directory(words, directories)))
+        found = {name for name in found if file_type_of(name) != NO_SUFFIX}
+
+    # That would be too slow for data, of which only the parts that look like paths are tried.
+    is_native_table = is_read_natively and path.endswith(TABLE_SUFFIXES)
+    for names_in_chunk in _read_possible_names(path, NameFilter(directories)):
         existing = [file.name for file in NameIndex(names_in_chunk).find_existing(directories)]
         found.update(existing, _globs_in_each_directory(names_in_chunk, directories))
         if len(found) > MAX_FILES:
@@ -82,6 +96,15 @@ def find_paths_named_in(
         if is_native_table and not existing:
             break
     return sorted(found)
+
+
+def _read_if_short(path: str) -> bytes:
+    """Return the contents of a file, or nothing if it is unreadable or too long for settings."""
+    with suppress(OSError), open(path, "rb") as file:
+        data = file.read(MAX_SETTINGS_BYTES + 1)
+        if len(data) <= MAX_SETTINGS_BYTES:
+            return data
+    return b""
 
 
 def _globs_in_each_directory(names: Iterable[str], directories: Collection[str]) -> list[str]:
@@ -95,9 +118,7 @@ def _is_glob(name: str) -> bool:
     return bool(is_pattern) and may_name_file(name) and not is_remote(name)
 
 
-def _read_possible_names(
-    path: str, name_filter: NameFilter, *, is_settings: bool
-) -> Iterator[set[str]]:
+def _read_possible_names(path: str, name_filter: NameFilter) -> Iterator[set[str]]:
     """Read a text file in chunks, and yield the strings in each chunk that may be file names.
 
     The names are cached. If the file has been searched before, they are yielded as a single set.
@@ -105,23 +126,25 @@ def _read_possible_names(
     Args:
         path: The text file.
         name_filter: Rules out the strings that cannot name an existing file.
-        is_settings: Whether the file holds settings. Then all words are yielded, unfiltered.
     """
     status = status_of(path)
     if status is None:
         return
 
     # What the filter lets through depends on which files exist, so that is part of the cache key.
-    directory_contents = None if is_settings else name_filter.listings
-    cache_key = (stamp_of(status), directory_contents)
+    cache_key = (stamp_of(status), name_filter.listings)
     cached_names = _remembered_names.get(cache_key)
     if cached_names is not None:
         yield cached_names
         return
 
+    # In a format such as XML or YAML, unlike in a table, a word without a suffix may be a folder.
+    may_name_folders = path.endswith(REFERRING_SUFFIXES) and not path.endswith(TABLE_SUFFIXES)
+
     is_cacheable = has_reliable_stamp(path, status)  # An edit would change the cache key.
     all_names = set[str]()
-    for names in _parse_in_chunks(path, name_filter, is_settings=is_settings):
+    for chunk in _read_in_chunks(path):
+        names = _names_in_text(chunk, name_filter, may_name_folders=may_name_folders)
         yield names
         if len(all_names) > MAX_FILES:
             is_cacheable = False
@@ -132,32 +155,8 @@ def _read_possible_names(
         _remembered_names.put(cache_key, all_names)
 
 
-def _parse_in_chunks(
-    path: str, name_filter: NameFilter, *, is_settings: bool
-) -> Iterator[set[str]]:
-    """Yield the possible file names in each chunk of a text file, without using the cache."""
-    # In a format such as XML or YAML, unlike in a table, a word without a suffix may be a folder.
-    may_name_folders = path.endswith(REFERRING_SUFFIXES) and not path.endswith(TABLE_SUFFIXES)
-    for chunk in _read_in_chunks(path):
-        if is_settings:
-            yield _names_in_settings(chunk)
-        else:
-            yield _names_in_text(chunk, name_filter, may_name_folders=may_name_folders)
-
-
-def _names_in_settings(chunk: bytes) -> set[str]:
-    """Return the values and the words in a part of a settings file, apart from numbers."""
-    names = set[str]()
-    for field in map(_decode, _fields_of(chunk)):
-        names.add(field)
-        names.update(_WORD().findall(field))
-        if unquoted := _UNQUOTED_VALUE().fullmatch(field):  # as in ``source: sales 2024.csv``
-            names.add(unquoted["value"])
-    return {name for name in names if any(map(str.isalpha, name))}
-
-
 def _names_in_text(chunk: bytes, name_filter: NameFilter, *, may_name_folders: bool) -> set[str]:
-    """Return the fields and the words that look like paths, in a part of any other text file.
+    """Return the fields and the words that look like paths, in a part of a text file.
 
     A sentence that mentions ``/var/log`` is no reason to depend on that folder. So a mere word must
     have a suffix, unless the file's format ``may_name_folders``.
