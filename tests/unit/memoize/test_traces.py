@@ -613,7 +613,6 @@ def test_a_variable_counts_however_it_is_read(
         ("OPENAI_API_KEY", "a", "b", False),
         ("HF_TOKEN", "a", "b", False),
         ("SERVICE_KEY", "A1" * 10, "B2" * 10, False),
-        ("DATABASE_URL", "pg://ann:a@host/db", "pg://ann:b@host/db", True),
         ("DATABASE_URL", "pg://ann:a@host/db", "pg://ann:a@host/other", False),
         ("OPENAI_API_KEY", "", "b", False),
         ("SORT_KEY", "age", "name", False),

@@ -16,7 +16,7 @@ ENVIRONMENT_ACCESSORS: Final = frozenset(("environ", "getenv"))
 
 _LOGIN = lazy_pattern(r"@|(password|pwd|secret|token|key)=", re.I)
 _BASE64 = lazy_pattern(r"(?=.*[a-z])(?=.*[A-Z])[A-Za-z\d+/]{20,}=*")
-_CREDENTIALS_IN_URL = lazy_pattern(r"(?<=://)([^/:@]*):[^/@]*@")
+_CREDENTIALS_IN_URL = lazy_pattern(r"(?<=://)(?P<user>[^/:@]*):(?P<password>[^/@]*)@")
 _ASSIGNMENT = lazy_pattern(r"\s*(?:export\s+)?(?P<name>\w+)\s*=(?P<value>.*)")
 _SERVICE_VARIABLE = lazy_pattern(
     r"(?!.*(PROXY|OTEL_|METADATA))(\w+_)?((BASE|API|SERVER)_(URL|BASE|HOST|VERSION)|(?<=_)HOST"
@@ -48,10 +48,16 @@ def may_be_credential(text: str) -> bool:
 
 
 def value_digest(value: str | None) -> bytes:
-    """Hash a variable's value, without the password if the value is a URL."""
+    """Hash a variable's value, without the `password_in` it, which is an input of its own."""
     if value:
-        value = _CREDENTIALS_IN_URL().sub(r"\1@", value)
+        value = _CREDENTIALS_IN_URL().sub(r"\g<user>:***@", value)
     return digest_of(value)
+
+
+def password_in(value: str | None) -> str | None:
+    """Return the passwords of the URLs in a variable's value, or None if it has none."""
+    logins = _CREDENTIALS_IN_URL().finditer(value or "")
+    return "@".join(login["password"] for login in logins) or None
 
 
 def settings_digest(settings: Mapping[str, str]) -> bytes:
@@ -116,5 +122,5 @@ def dotenv_secrets(text: str) -> dict[str, str]:
     return {
         assignment["name"]: assignment["value"].strip(" \t'\"")
         for assignment in assignments
-        if is_secret(assignment["name"], assignment["value"])
+        if is_secret(assignment["name"], assignment["value"]) or password_in(assignment["value"])
     }

@@ -155,7 +155,7 @@ class InputChecker(NamedTuple):
             case Kind.VARIABLE | Kind.SETTINGS:
                 return bool(self.pattern_for_variable(name))
             case Kind.SECRET:
-                return bool(self.pattern_for_name(name, recorded.option, f"secret:{name}"))
+                return bool(self.pattern_for_name(name, f"env:{name}", f"secret:{name}"))
             case Kind.SECRET_IN_FILE:
                 secret_name = recorded.version  # For this kind, the field holds the secret's name.
                 return bool(self.pattern_for_name(recorded.option, f"secret:{secret_name}"))

@@ -15,7 +15,7 @@ from typing import Final
 
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.hashing.secrets import is_random
+from tiercluster.memoize.hashing.secrets import is_random, is_secret
 from tiercluster.platforms.paths import os_path
 
 from . import environment
@@ -32,11 +32,13 @@ def hash_secret(name: str, value: str | None, writer: bytes) -> bytes | None:
 
     Args:
         name: The name of the secret.
-        value: Its value; None if it is not set.
+        value: Its value, or a URL that has it as its password; None if it is not set.
         writer: The `user_id` of whoever has written the result, or is about to write it.
     """
     if not value:
         return None
+    if not is_secret(name, value):  # The rest of a URL is an ordinary input.
+        value = environment.password_in(value) or value
 
     if is_random(name, value):
         salted_hash = hmac.digest(writer, ascii((name, value)).encode(), "sha256")

@@ -130,7 +130,9 @@ class Input:
         if self.kind is Kind.GENERATOR:
             return f"seed:{name}"
         if self.kind is Kind.SECRET:
-            return f"env:{name}"
+            # For a URL, "env:" would also leave out the server and the user.
+            is_in_url = environment.password_in(os.environ.get(name))
+            return f"secret:{name}" if is_in_url else f"env:{name}"
         if self.kind is Kind.SECRET_IN_FILE:
             return f"env:{self.version}" if environment.is_dotenv(name) else os_path.basename(name)
         return name

@@ -22,6 +22,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.libraries import locations_of, read_or_empty
 from tiercluster.memoize.code.origins import MAX_MODULES, file_of, globals_in
 from tiercluster.memoize.hashing.columns import PRIMITIVES
@@ -62,7 +63,7 @@ def read_changed(packages: Iterable[str]) -> dict[str, Any]:
         for name in _variables_read_on_import(package, sources.digest):
             value = os.environ.get(name)
             if value is not None and not is_secret(name, value):
-                changed[name] = environment.value_digest(value)
+                changed[name] = digest_of(value)  # in full, like the global that it may fill
     return changed
 
 
