@@ -77,6 +77,7 @@ nav:
       - Compare and switch: start/comparison.md
   - Cache functions:
       - What makes a function recompute: functions/recomputing.md
+      - Keep costly results across changes: functions/keeping.md
       - Find out why it recomputed: functions/debugging.md
       - Options and invalidation: functions/options.md
       - Warnings and their fixes: functions/warnings.md

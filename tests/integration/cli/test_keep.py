@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests import ROOT
+from tests.harness.pages import BLOCK
 from tests.harness.process import WAIT_TIMEOUT_S, environment
 from tests.harness.projects import fill
 from tests.harness.served_cluster import ServedCluster
@@ -188,3 +190,20 @@ def test_a_mistake_is_named(shop: Shop, arguments: str, code: int, text: str) ->
     (shop.path / "broken.py").write_text("1 / 0")
     done = shop.cli(*arguments.split())
     assert (done.returncode, text in done.stderr) == (code, True), done.stderr
+
+
+@pytest.mark.slow
+def test_the_guide_prints_what_it_says(shop: Shop) -> None:
+    def without_figures(text: str) -> str:
+        return re.sub(r":[0-9a-f]{10}|took .*\.", "", text).strip()
+
+    blocks = [block for _, block in BLOCK.findall((ROOT / "docs/functions/keeping.md").read_text())]
+    module, command, preview, confirmation, *_ = blocks
+    job = ["-c", "import corpus; corpus.embed([str(n) for n in range(1200)])"]
+    (shop.path / "corpus.py").write_text(module)
+    shop.computed(*job)
+
+    (shop.path / "corpus.py").write_text(module.replace("embedding", "encoding"))
+    printed = shop.cli(*command.split()[1:]).stdout
+    assert without_figures(printed) == without_figures(preview)
+    assert without_figures(shop.paste(printed)) == without_figures(confirmation)
