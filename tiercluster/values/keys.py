@@ -57,7 +57,8 @@ def decode_text(key: bytes) -> str:
 
 def encode_prefix(prefix: Key) -> bytes:
     """Encode the start of a key, 0 to 1024 bytes; InvalidKey for anything else."""
-    return b"" if prefix in ("", b"") else encode_key(prefix)
+    is_empty = isinstance(prefix, str | bytes) and not prefix
+    return b"" if is_empty else encode_key(prefix)
 
 
 def encode_namespace(namespace: str) -> bytes:

@@ -4,6 +4,8 @@ Such a statement assigns a *placeholder* to a global, and the first use of the g
 If the imported module is loaded already, we read the value that this use would get, and leave the
 placeholder as it is. Otherwise the import is *pending*, like an import statement inside a function.
 
+`load_own_imports` is the exception: it carries out the lazy imports on which our hooks rely.
+
 A placeholder must never be assigned to a global of our own, since reading that would import it.
 """
 
@@ -13,6 +15,7 @@ import gc
 import sys
 import types
 from collections.abc import Mapping
+from contextlib import suppress
 from itertools import accumulate
 from typing import Any, NamedTuple
 
@@ -60,6 +63,31 @@ def pending_import_of(namespace: Mapping[str, Any], name: str) -> PendingImport 
     if is_package and name not in namespace:
         return _pending_submodule(f"{namespace.get('__name__')}.{name}")
     return None
+
+
+def load_own_imports() -> None:
+    """If all imports are lazy, carry out those of tiercluster and of the standard library now.
+
+    Otherwise our hooks would start imports. Those raise events, which call the hooks again, and
+    Python raises `ImportCycleError` when a hook then uses the name that it is importing.
+    """
+    get_mode = getattr(sys, "get_lazy_imports", None)
+    if get_mode is None or get_mode() != "all":
+        return
+
+    # Each import may load further modules, which have lazy imports of their own.
+    packages = sys.stdlib_module_names | {"tiercluster"}
+    finished: set[str] = set()
+    while unfinished := sys.modules.keys() - finished:
+        finished |= unfinished
+        for module_name in unfinished:
+            if module_name.partition(".")[0] not in packages:
+                continue
+            module = sys.modules.get(module_name)
+            for name, value in list(globals_in(module).items()):
+                if is_lazy(value):
+                    with suppress(ImportError):  # a module for another platform
+                        getattr(module, name)
 
 
 def _pending_submodule(submodule: str) -> PendingImport | None:

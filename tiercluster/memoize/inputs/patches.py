@@ -29,6 +29,7 @@ from typing import Any, Final
 
 from tiercluster.common.patching import Patch
 from tiercluster.common.threads import fork_lock
+from tiercluster.memoize.code.lazy_imports import load_own_imports
 from tiercluster.operations.steps import Compute, Procedure
 from tiercluster.platforms.paths import NATIVE_TESTS
 from tiercluster.platforms.portable import system
@@ -62,6 +63,7 @@ def running(watch: Watch, step: Compute) -> Procedure[Any]:
 
 def _start_watching(watch: Watch) -> None:
     """Activate a watch, and install the hook and the wrappers unless they are in place."""
+    _load_code_of_hooks()  # An import may wait for another thread, so it must not hold the lock.
     with fork_lock():
         _add_audit_hook()
         if RUNNING:
@@ -80,6 +82,9 @@ def _stop_watching(watch: Watch) -> None:
         watching.end(watch)
         if not RUNNING:
             _remove_patches()
+
+
+_load_code_of_hooks = cache(load_own_imports)
 
 
 def _patch_newly_loaded_classes() -> None:

@@ -58,9 +58,10 @@ _CREDENTIAL_NAME_SUFFIXES = (*_KEY_NAMES, *_URL_NAMES, "cookie", "body")
 _NAME_ENDINGS = frozenset(
     ending
     for name in _CREDENTIAL_NAME_SUFFIXES
-    for text in (name[-3:], name[-3:].upper(), name[-3:].title())
-    for ending in (text, text.encode())
+    for ending in (name[-3:], name[-3:].upper(), name[-3:].title())
 )
+# No set or dict may mix bytes with strings, since comparing them raises under ``python -bb``.
+_BYTES_ENDINGS = frozenset(ending.encode() for ending in _NAME_ENDINGS)
 
 _CLIENT_TOKEN = lazy_pattern(rf"{PREFIX}[\w-]{{80}}".encode())
 _KEY_FORMAT = lazy_pattern(r"(?=.*\d|.*[a-z][A-Z])(?=.*[A-Za-z])[\w+][\w+/=.:~-]{15,}", re.ASCII)
@@ -142,16 +143,19 @@ def _find_named_credential(dump: Dump) -> str | None:
     return key or _find_credential_attribute(dump.objects, suspicious_names)
 
 
-def _find_suspicious_names(texts: Sequence[str | bytes]) -> dict[str | bytes, str]:
+def _find_suspicious_names(texts: Sequence[str | bytes]) -> dict[str, str]:
     """Return the texts that may name a credential, each with its spelling in snake case.
 
-    An example is ``{b"X-Api-Key": "x_api_key"}``.
+    An example is ``{"X-Api-Key": "x_api_key"}``. Bytes are decoded.
     """
     # Hot path: a pickle may have millions of strings, and their last letters rule out most of them.
     candidates = {
-        text for text in texts if text[-3:] in _NAME_ENDINGS and len(text) <= MAX_NAME_CHARS
+        _as_text(text)
+        for text in texts
+        if text[-3:] in (_BYTES_ENDINGS if type(text) is bytes else _NAME_ENDINGS)
+        and len(text) <= MAX_NAME_CHARS
     }
-    spellings = {text: _as_text(text).lower().replace("-", "_") for text in candidates}
+    spellings = {text: text.lower().replace("-", "_") for text in candidates}
     return {text: name for text, name in spellings.items() if _is_credential_name(name)}
 
 
@@ -162,7 +166,7 @@ def _is_credential_name(name: str) -> bool:
 
 
 def _find_credential_in_containers(
-    objects: Sequence[Any], suspicious_names: Mapping[Any, str]
+    objects: Sequence[Any], suspicious_names: Mapping[str, str]
 ) -> str | None:
     """Return a key, such as "api_key", whose value in a dict or a pair looks like a credential.
 
@@ -176,9 +180,9 @@ def _find_credential_in_containers(
     values_by_ambiguous_key = defaultdict[str, set[str]](set)
     for key, value in _find_entries(objects, keys):
         if key in ambiguous_keys:
-            values_by_ambiguous_key[_as_text(key)].add(_as_text(value))
+            values_by_ambiguous_key[key].add(_as_text(value))
         elif _looks_like_credential(suspicious_names[key], _as_text(value)):
-            return _as_text(key)
+            return key
     return _find_key_with_access_tokens(values_by_ambiguous_key)
 
 
@@ -203,7 +207,7 @@ def _are_access_tokens(values: Collection[str]) -> bool:
     return not is_column_of_data and any(_is_random_token(value) for value in values)
 
 
-def _find_entries(objects: Sequence[Any], keys: Collection[Any]) -> Iterator[tuple[Any, Any]]:
+def _find_entries(objects: Sequence[Any], keys: Collection[str]) -> Iterator[tuple[str, Any]]:
     """Yield each of these keys with its value, from the dicts and pairs among the objects."""
     if not keys:
         return
@@ -213,12 +217,14 @@ def _find_entries(objects: Sequence[Any], keys: Collection[Any]) -> Iterator[tup
         if cls is tuple or cls is list:
             # Besides ``(name, value)``, an HTTP header may be ``(name, lowercase_name, value)``.
             is_pair_or_header = 2 <= len(item) <= 3 and type(item[0]) in (str, bytes)
-            if is_pair_or_header and item[0] in keys:
-                yield item[0], item[-1]  # the name and the value
+            if is_pair_or_header and _as_text(item[0]) in keys:
+                yield _as_text(item[0]), item[-1]  # the name and the value
         elif cls is not str and issubclass(cls, dict):  # The first test only saves time.
             # Call the methods of `dict` itself, since a subclass may override them.
-            for key in dict.keys(item) & keys:
-                yield key, dict.get(item, key)
+            for key, value in dict.items(item):
+                name = _as_text(key) if type(key) is bytes else key
+                if name in keys:
+                    yield name, value
 
 
 def _looks_like_credential(name: str, value: str) -> bool:
@@ -244,7 +250,7 @@ def _is_random_token(value: str) -> bool:
 
 
 def _find_credential_attribute(
-    objects: Sequence[Any], suspicious_names: Mapping[Any, str]
+    objects: Sequence[Any], suspicious_names: Mapping[str, str]
 ) -> str | None:
     """Return the name of an object's attribute that holds a credential and has been pickled.
 
@@ -263,7 +269,7 @@ def _find_credential_attribute(
 
 
 def _credentials_in_attributes(
-    objects: Sequence[Any], suspicious_names: Mapping[Any, str]
+    objects: Sequence[Any], suspicious_names: Mapping[str, str]
 ) -> dict[str, set[int]]:
     """Return the `id` of each credential in these objects' attributes, by the attribute's name."""
     credential_ids_by_name = defaultdict[str, set[int]](set)
