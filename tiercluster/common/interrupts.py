@@ -27,10 +27,10 @@ def raise_wrapped_interrupt(error: BaseException) -> None:
 def is_interrupt(error: BaseException) -> bool:
     """Return whether an error is no Exception, or comes from a signal handler."""
     frames = (frame for frame, _ in walk_tb(error.__traceback__))
-    return not isinstance(error, Exception) or any(map(_is_signal_handler, frames))
+    return not isinstance(error, Exception) or any(map(is_signal_handler, frames))
 
 
-def _is_signal_handler(frame: FrameType) -> bool:
+def is_signal_handler(frame: FrameType) -> bool:
     """Return whether a frame runs a signal handler, such as one for a job's time limit.
 
     A handler is recognized by its argument, which is the interrupted frame.

@@ -260,6 +260,7 @@ class CachedCalls:
             stale_s=self._stale_s,
             call_tags=self._call_tags,
             has_tags=bool(caching.tags),
+            function=innermost(self._function),
         )
         self._api: SourceApi = self._with_result_checks(api)
         self._variants = Variants(self._api, self._keys)

@@ -29,6 +29,7 @@ from tiercluster.common.threads import fork_lock
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.catalog.call_tags import CallTags
 from tiercluster.memoize.hidden_inputs import HiddenInput
+from tiercluster.memoize.inputs.executed_code import record_inner_function
 from tiercluster.memoize.inputs.watching import Watch, innermost_watch, record_cached_call
 from tiercluster.memoize.keys.loaders import Inherited, InheritedByFunction
 from tiercluster.operations.operations import GetOp
@@ -57,6 +58,7 @@ class Source:
         stale_s: For how much longer a result is stored.
         call_tags: None if its results cannot be invalidated through the function.
         has_tags: Whether it has tags of the user's.
+        function: The user's function, inside all decorators; None for `get_or_set`.
     """
 
     def __init__(
@@ -68,11 +70,13 @@ class Source:
         call_tags: CallTags | None = None,
         *,
         has_tags: bool = False,
+        function: object = None,
     ) -> None:
         self.api = api
         self.name = name
         self.ttl_s = ttl_s
         self.stale_s = stale_s
+        self.function = function
         self.call_tags = call_tags
         self.has_tags = has_tags
 
@@ -179,6 +183,7 @@ class Inheritance:
         # The call may come from a helper under `functools.cache`, which keeps the inner result for
         # later runs. Note the calling code, so that those runs inherit from the result too.
         record_cached_call(sys._getframe())
+        record_inner_function(source.function, sys._getframe())
 
         if not self.is_complete:  # An earlier read has failed, so our result will not be stored.
             return

@@ -12,6 +12,9 @@ known only at run time. Such code is recorded with the result instead, and check
 2. After the run, `PluginInputs` records the source files of the user's loaded modules, and the
    globals, data files and environment variables that the plugins use.
 
+A function of the user's that has run although the key lacks it is a plugin too, however a library
+has come by it; see `outside_key`.
+
 See docs/design/keys.md#imports-by-computed-names.
 """
 
@@ -27,7 +30,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from itertools import islice
 from traceback import walk_stack
-from types import CodeType, FrameType, FunctionType
+from types import CellType, CodeType, FrameType, FunctionType
 from typing import Any, NamedTuple, TypeGuard
 from weakref import WeakKeyDictionary
 
@@ -55,7 +58,7 @@ from tiercluster.memoize.inputs.callers import CodeRole, find_caller, role_of
 from tiercluster.memoize.inputs.earlier_runs import FIRST_VALUES, InputsByCaller, add_bounded
 from tiercluster.memoize.inputs.files import ABSENT, status_of
 from tiercluster.memoize.inputs.named_files import CallStrings
-from tiercluster.memoize.inputs.watching import Caller, Watch, watches_of_file
+from tiercluster.memoize.inputs.watching import Caller, CodeId, Execution, Watch, watches_of_file
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.call_strings import collect_call_strings
 from tiercluster.memoize.keys.default_keys import DefaultKeys
@@ -64,9 +67,11 @@ from tiercluster.memoize.reach.imports import split_at_loaded_module
 from tiercluster.memoize.reach.packages import user_package_of
 from tiercluster.memoize.reach.reach import Reach
 from tiercluster.memoize.reach.uses import static_attribute
-from tiercluster.memoize.symbols import Symbol
+from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.platforms.paths import os_path, slashed
 from tiercluster.values.classes import SCRIPT, attributes, module_of
+
+from .outside_key import code_in_key, find_executions, ids_of_functions, ids_within
 
 _IMPORT_STATEMENT_OPCODE = dis.opmap["IMPORT_NAME"]
 _PROCESS_START_NS = IMPORTED_AT_NS
@@ -93,7 +98,17 @@ class Definition(NamedTuple):
         return f"{self.module}:{self.name}"
 
 
-Plugin = ModuleFile | Definition
+class ExecutedCode(NamedTuple):
+    """A plugin that is a function which has run. It may have no name that leads to it."""
+
+    module: str
+    code: CodeType
+
+    def __str__(self) -> str:
+        return f"{self.module}:{self.code.co_qualname}"
+
+
+Plugin = ModuleFile | Definition | ExecutedCode
 
 
 # --- during a run: observing which plugins are loaded ---------------------------------------------
@@ -122,6 +137,8 @@ class _ImportTimeReads:
 
 _plugins_by_watch: WeakKeyDictionary[Watch, set[Plugin]] = WeakKeyDictionary()
 _plugins_of_earlier_runs = InputsByCaller[Plugin]()
+# By cached function. A library may keep what such code has returned, and not call it again.
+_executed_by_earlier_runs: WeakKeyDictionary[DefaultKeys, frozenset[Plugin]] = WeakKeyDictionary()
 _import_time_reads = _ImportTimeReads()
 # The source files of the modules that were executed during a run. A hit would not load them.
 _files_loaded_by_runs: Recent[str, bool] = Recent(MAX_MODULES)
@@ -258,6 +275,8 @@ class PluginInputs:
         self._watch = watch
         self.helpers_filled_before = _find_filled_helpers() if call.computed_imports else set()
         self.hidden_inputs: list[HiddenInput] = []
+        self._requested_functions: set[CodeId] = set()  # whose files and globals are recorded
+        watch.code_in_key = code_in_key(call)
 
     def record(self, call: Call, items: Sequence[Any]) -> Call:
         """After a run, add the files and variables of its plugins to the inputs of its result.
@@ -272,6 +291,15 @@ class PluginInputs:
         Raises:
             SerializationError: A module's file was edited after the module was imported.
         """
+        extended_call = self._record_requested_code(call, items)
+
+        executed_plugins = self._find_executed_code(call)
+        if not executed_plugins:
+            return extended_call
+        return self._extend_call(extended_call, self._record_executed_code(call, executed_plugins))
+
+    def _record_requested_code(self, call: Call, items: Sequence[Any]) -> Call:
+        """Record the plugins that were asked for by name, and return the call with their code."""
         plugins = self._find_plugins(call) | _classes_named_by_strings(call, items)
         if not (plugins or call.computed_imports):
             return call
@@ -284,6 +312,59 @@ class PluginInputs:
 
         self._record_only_own_files(plugins)
         return call
+
+    def _find_executed_code(self, call: Call) -> set[Plugin]:
+        """Return the plugins for the code outside the key that this or an earlier run executed."""
+        plugins = set(_executed_by_earlier_runs.get(self._keys, ()))
+        executions = [
+            execution
+            for execution in find_executions(self._keys.settings, call, self._watch)
+            if execution.id not in self._requested_functions
+        ]
+        if not executions:
+            return plugins
+
+        # A hit can check a closure only if a name leads to it, or if the run itself has created it.
+        definitions = [_definition_around(execution) for execution in executions]
+        namespaces: dict[Plugin, Namespace] = {each: {} for each in definitions if each}
+        named_code = self._find_code_used_by(namespaces, namespaces, (), whole_files=False)
+        checkable = set(ids_of_functions(named_code.definitions.functions))
+        for execution in executions:
+            checkable.update(islice(ids_within(execution.code, execution.namespace), 1, None))
+
+        for execution, definition in zip(executions, definitions, strict=True):
+            path = file_of(execution.namespace)
+            if path is None or (execution.enclosed_data and execution.id not in checkable):
+                self.hidden_inputs.append(_report_uncheckable(execution))
+                continue
+            plugins |= {ModuleFile(path), ExecutedCode(execution.id.module, execution.code)}
+            if definition is not None:
+                plugins.add(definition)
+
+        _executed_by_earlier_runs[self._keys] = frozenset(plugins)
+        return plugins
+
+    def _record_executed_code(self, call: Call, plugins: set[Plugin]) -> Reach:
+        """Record the files and globals behind executed code, and return all code that it uses."""
+        # Any module may have registered that code, and so may the script, unless it only launches
+        # a tool such as pytest.
+        scripts = [path for path in _script_files() if path.endswith(".py")]
+        plugins = plugins | {ModuleFile(path) for path in scripts if not is_in_library(path)}
+        namespaces = _find_loaded_code(plugins, call)
+        self._record_loaded_code(call, plugins, namespaces)
+
+        functions = [plugin for plugin in plugins if not isinstance(plugin, ModuleFile)]
+        code = self._find_code_used_by(functions, namespaces, (), whole_files=False)
+        self._keys.code.check_fully_hashed(code)
+
+        # A library's metaclass may keep its own state in the class, such as the process's id.
+        variables = [
+            variable
+            for variable in _globals_read_by(code)
+            if variable.symbol.kind is SymbolKind.GLOBAL or variable.name in code.names.read
+        ]
+        self.hidden_inputs += self._record_globals(call, code, variables)
+        return code
 
     def _record_only_own_files(self, plugins: set[Plugin]) -> None:
         """Record the source files of plugins that lead to no further code.
@@ -433,12 +514,13 @@ class PluginInputs:
             plugins, namespaces, mentioned_names, whole_files=True
         )
         self._keys.code.check_fully_hashed(plugin_code)
+        self._requested_functions.update(ids_of_functions(plugin_code.definitions.functions))
 
         calls_into_script = any(script_of(func) for func in plugin_code.definitions.functions)
         if calls_into_script:
             self._record_source_files(_script_files())
 
-        self.hidden_inputs += self._record_globals(call, plugin_code)
+        self.hidden_inputs += self._record_globals(call, plugin_code, _globals_read_by(plugin_code))
 
     def _find_requested(self, loaded_code: Iterable[Plugin], strings: CallStrings) -> set[Plugin]:
         """Return the loaded code that this run requested, or that one of its strings names.
@@ -479,14 +561,16 @@ class PluginInputs:
 
         return self._keys.code.reach_of_extra_code(tuple(parts_to_search), build_functions)
 
-    def _record_globals(self, call: Call, plugin_code: Reach) -> Iterator[HiddenInput]:
+    def _record_globals(
+        self, call: Call, plugin_code: Reach, variables: Iterable[_Global]
+    ) -> Iterator[HiddenInput]:
         """Record the hash of each global that plugins read, so that a later hit can compare it.
 
         We learn of these globals only after the run. If the run may have changed one, we do not
         know the value that it started with. That is yielded as a reason not to store the result.
         """
         all_code = [*call.reachable_code, plugin_code]
-        for variable in _globals_read_by(plugin_code):
+        for variable in variables:
             module, _ = split_at_loaded_module(variable.qualified_name)
             if not _may_be_changed_by(all_code, variable):
                 self._record_global(module, variable.qualified_name)
@@ -520,6 +604,28 @@ def _report_changed_global(variable: _Global) -> HiddenInput:
         "List whatever that variable is computed from in depends_on=",
         name=variable.qualified_name,
     )
+
+
+def _definition_around(execution: Execution) -> Definition | None:
+    """Return the global that leads to an executed function's class, decorators and defaults."""
+    name = execution.code.co_qualname.partition(".")[0]
+    if "<" in execution.code.co_qualname or name not in execution.namespace:
+        return None
+    return Definition(execution.id.module, name)
+
+
+def _report_uncheckable(execution: Execution) -> HiddenInput:
+    """Report executed code that has no source file, or that holds values which no name leads to."""
+    name = execution.code.co_qualname
+    if execution.enclosed_data:
+        problem = f"the variable {execution.enclosed_data[0]} of its closure"
+    else:
+        problem = "that code for edits"
+    reason = f"it runs {name} without naming it, so tiercluster cannot check {problem}"
+
+    if "<" in name:  # a lambda or a nested function
+        return HiddenInput(reason, "List what that code depends on in depends_on=", name=name)
+    return HiddenInput(reason, f"Pass depends_on=[{name.partition('.')[0]}]")
 
 
 def _is_change_harmless(variable: _Global, module: Any, call: Call) -> bool:
@@ -675,6 +781,8 @@ def _find_loaded_code(plugins: Iterable[Plugin], call: Call) -> dict[Plugin, Nam
 
 def _placeholder_globals(plugin: Plugin) -> Namespace:
     """Make up globals for a plugin, which is not in `sys.modules` if `runpy` has run it."""
+    if isinstance(plugin, ExecutedCode) and plugin.module in sys.modules:
+        return globals_in(sys.modules[plugin.module])
     return {"__name__": str(plugin), "__file__": str(plugin)}
 
 
@@ -782,6 +890,11 @@ class _PluginParts(NamedTuple):
         The function is never called. It is only given to the analysis that finds out which code and
         variables a function uses.
         """
+        if isinstance(self.plugin, ExecutedCode):
+            code = self.plugin.code
+            empty_cells = tuple(CellType() for _ in code.co_freevars)
+            return FunctionType(code, namespace, closure=empty_cells)
+
         file_name = str(self.plugin)
         try:
             module = ast.Module(self._build_statements(file_name), type_ignores=[])
@@ -806,7 +919,7 @@ def _select_parts(
     whole_file: bool,
 ) -> _PluginParts:
     """Select a plugin's mentioned functions and classes, and with ``whole_file`` its source too."""
-    if isinstance(plugin, Definition):
+    if not isinstance(plugin, ModuleFile):
         return _PluginParts(plugin)
 
     module_globals = namespaces[plugin]

@@ -15,6 +15,7 @@ While the function runs:
     patches        installs the audit hook and the wrappers, such as `path_wrappers`
     job_wrappers   sees the work that is sent to other threads and processes
     events         interprets what they report, with the help of `callers`
+    executed_code  sees which of the user's functions run
     watching       collects that for each run
     earlier_runs   remembers the settings that a library has read only once
     seeds          detects that a global random generator was seeded

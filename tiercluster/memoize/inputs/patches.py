@@ -35,7 +35,7 @@ from tiercluster.platforms.paths import NATIVE_TESTS
 from tiercluster.platforms.portable import system
 from tiercluster.values.classes import class_named
 
-from . import events, job_wrappers, path_wrappers, watching
+from . import events, executed_code, job_wrappers, path_wrappers, watching
 from .watching import RUNNING, Watch
 
 
@@ -69,6 +69,7 @@ def _start_watching(watch: Watch) -> None:
         if RUNNING:
             _check_patches()
         watching.begin(watch)
+        executed_code.arm_for(watch)
         _patch_newly_loaded_classes()
         for patch in _all_patches:
             patch.apply()

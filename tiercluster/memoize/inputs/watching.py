@@ -80,6 +80,48 @@ class VariableRead(NamedTuple):
     caller: Caller
 
 
+class CodeId(NamedTuple):
+    """Identifies the code of a function, and the copies that pickling or a compiler makes of it."""
+
+    module: str
+    file: str
+    line: int
+
+    @staticmethod
+    def of(code: CodeType, namespace: dict[str, Any]) -> CodeId:
+        """Return the id of a function's code, given its globals."""
+        return CodeId(str(namespace.get("__name__")), code.co_filename, code.co_firstlineno)
+
+
+class CodeInKey(NamedTuple):
+    """The user's code that a key covers: single functions, and the whole of large packages."""
+
+    functions: frozenset[CodeId] = frozenset()
+    packages: frozenset[str] = frozenset()
+
+    def covers(self, code: CodeId) -> bool:
+        return code in self.functions or code.module.partition(".")[0] in self.packages
+
+
+class Execution(NamedTuple):
+    """A function of the user's that a run has executed, although the key lacks it.
+
+    Attributes:
+        namespace: The function's globals.
+        callers: The names of the function, and of the user's functions that have led to it.
+        enclosed_data: The variables of enclosing functions that it reads, unless they hold code.
+    """
+
+    code: CodeType
+    namespace: dict[str, Any]
+    callers: dict[CodeId, str]
+    enclosed_data: Sequence[str] = ()
+
+    @property
+    def id(self) -> CodeId:
+        return CodeId.of(self.code, self.namespace)
+
+
 class Exclusions(Protocol):
     """The files and variables that the options of a cached function exclude from its inputs.
 
@@ -152,6 +194,8 @@ class Watch:
         filled_queues: The queues into which the user's code has put items, by id.
         has_unwatched_thread: Whether a thread that does not work for the run took such an item.
         running_jobs: An item for each job that a thread pool is now running for the run.
+        code_in_key: The user's code that the run is expected to execute.
+        executed: The other functions that it has executed; None for those of an inner cached call.
         unpickled: The module and name of each class or function that a pickle referred to.
         imports: The modules that Python began to import, or that `import_module` was asked for.
         globals: The valid hashes of each global that is checked at a hit, by ``module.name``.
@@ -209,6 +253,8 @@ class Watch:
         self.filled_queues: dict[int, Any] = {}
         self.has_unwatched_thread = False
         self.running_jobs: list[None] = []  # unlike a counter, a list needs no lock
+        self.code_in_key = CodeInKey()
+        self.executed: dict[CodeId, Execution | None] = {}
         self.unpickled: set[tuple[str, str]] = set()
         self.imports: set[str] = set()
         self.globals: dict[str, Sequence[bytes]] = {}
@@ -226,6 +272,10 @@ class Watch:
     def absolute(self, name: str) -> str:
         """Make a name absolute, starting from the run's first working directory."""
         return os_path.normpath(os_path.join(self.directory, name))
+
+    def lacks(self, code: CodeId) -> bool:
+        """Return whether a function is neither in the key, nor known to have been executed."""
+        return code not in self.executed and not self.code_in_key.covers(code)
 
     def record_read(self, name: str, caller: Caller, *, is_database: bool = False) -> None:
         """Record that a file is opened for reading, with its current size and times."""
