@@ -163,6 +163,39 @@ def test_an_edit_of_names_or_defaults_can_be_kept(
     assert project.load(DEFINING, others, definition=after).f(1) == (1, "old")
 
 
+def test_kept_rows_that_depend_on_their_batch_are_used_only_with_it(project: Project) -> None:
+    program = """
+        from caches import cache
+
+        @cache.batched
+        def pad(sizes):
+            return [[$revision] * size + [0] * (max(sizes) - size) for size in sizes if len(sizes)]
+    """
+    project.load(program, revision=1).pad([1, 2])
+    app = project.load(program, revision=2)
+    keep(app.pad)
+    assert (app.pad([1, 2]), app.pad([1])) == ([[1, 0], [1, 1]], [[2]])
+
+
+@pytest.mark.slow
+def test_a_function_with_a_pool_is_kept_across_an_edit_of_its_file(project: Project) -> None:
+    program = """
+        from concurrent.futures import ProcessPoolExecutor
+        from multiprocessing import get_context
+        from caches import cache
+        import jobs
+
+        @cache.cached
+        def f():
+            with ProcessPoolExecutor(1, get_context("spawn")) as pool:
+                return pool.submit(jobs.work).result()
+    """
+    others = {"jobs.py": "def work(): return $revision"}
+    assert project.load(program, others, revision=1).f() == 1
+    keep(project.load(program, others, revision=2).f)
+    assert project.load(program, others, revision=2).f() == 1
+
+
 def test_an_argument_that_equals_a_new_default_stays_tracked(project: Project) -> None:
     assert project.load(DEFINING, definition="def f(mode='a'): return mode").f(mode="a") == "a"
     app = project.load(DEFINING, definition="def f(mode='b'): return mode")
@@ -482,7 +515,7 @@ def test_keeping_and_hitting_take_the_same_requests_at_any_size() -> None:
 # --- a model --------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", seeds(2, 60))
+@pytest.mark.parametrize("seed", seeds(1, 60))
 def test_a_hit_never_crosses_a_change_that_nobody_has_accepted(
     project: Project, cache: Client, caplog: Log, seed: int
 ) -> None:

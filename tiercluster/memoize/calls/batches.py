@@ -1008,7 +1008,8 @@ class BatchedCalls(CachedCalls):
         """Do the work of `_read_rows` by reading the items' own keys and kept keys together."""
         candidates_by_item = yield from self._with_kept_keys(calls)
         all_candidates = [call for candidates in candidates_by_item for call in candidates]
-        found_rows = rows.select_rows((yield from self._read_values(all_candidates)))
+        values = yield from self._read_values(all_candidates)
+        found_rows = rows.select_rows(neighbours.select_usable(values))
 
         cached_rows = {}
         hits_by_version = defaultdict[str, list[Call]](list)

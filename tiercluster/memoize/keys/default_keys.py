@@ -565,17 +565,8 @@ class DefaultKeys:
         shared_code = call.reachable_code
 
         # 1. Hash the item's code, and PyTorch's settings if the item has tensors.
-        all_code, code_digests = self.code.hash_definitions(
-            item_hasher.definitions, shared_code, code_cache
-        )
-
-        # Libraries may read more of that code, such as its docstrings, as in a single call.
-        if item_hasher.definitions:
-            call.reachable_code = all_code
-            for symbol, digest in self.libraries.hash_inputs(call).items():
-                if digest != shared.inputs.get(symbol):
-                    code_digests[symbol] = digest
-            all_code = call.reachable_code
+        code_digests = self.hash_item_code(call, shared, item_hasher.definitions, code_cache)
+        all_code = call.reachable_code
 
         # Step 2 reads the files of all code in ``reachable_code``. The shared code's files have
         # been read already, so list only the code that `hash_definitions` has appended.
@@ -597,6 +588,21 @@ class DefaultKeys:
         # 3. Combine that key with the part that all items share, and list the shared code again.
         call.key = format_key(call, digest_of([shared_key_suffix, item_key]))
         call.reachable_code = all_code
+
+    def hash_item_code(
+        self, call: Call, shared: Call, definitions: Mapping[Symbol, Any], cache: dict[int, Reach]
+    ) -> dict[Symbol, bytes]:
+        """Hash the classes and functions in a batch's item, and add them to the item's code."""
+        call.reachable_code, digests = self.code.hash_definitions(
+            definitions, shared.reachable_code, cache
+        )
+
+        # Libraries may read more of that code, such as its docstrings, as in a single call.
+        if definitions:
+            for symbol, digest in self.libraries.hash_inputs(call).items():
+                if digest != shared.inputs.get(symbol):
+                    digests[symbol] = digest
+        return digests
 
     # --- imports that only some calls carry out (see `reach.imports`) ---------------------------
 

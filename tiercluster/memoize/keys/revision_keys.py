@@ -228,9 +228,8 @@ class RevisionKeys:
 
         item = copy(call)
         item.shared_call = call
-        item.reachable_code, inputs = scheme.code.hash_definitions(
-            item_code, call.reachable_code, {}
-        )
+        item.libraries = ()
+        inputs = scheme.hash_item_code(item, call, item_code, cache={})
         first_in_item = item.reachable_code[len(call.reachable_code)]
         item.item_key = ItemKey(first_in_item.digest, inputs, item_code)
         return item
