@@ -1,10 +1,12 @@
-"""What a process may do on this system: run a node, open files, and print any text."""
+"""What a process may do here: run a node, open files, print any text, and see others."""
 
 from __future__ import annotations
 
 import io
+import os
 import sys
 from contextlib import suppress
+from pathlib import Path
 
 if sys.platform != "win32":
     import resource
@@ -39,3 +41,20 @@ def print_unicode() -> None:
     for stream in (sys.stdout, sys.stderr):
         if sys.platform == "win32" and isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(encoding="utf-8", errors=stream.errors)
+
+
+def environment_of(pid: int) -> dict[str, str] | None:
+    """Return the environment variables with which a process began; None if it has ended."""
+    if sys.platform != "linux":
+        import psutil  # noqa: PLC0415 - Linux does without it
+
+        try:
+            return psutil.Process(pid).environ()
+        except psutil.Error, OSError:
+            return None
+
+    try:
+        entries = os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes()).split("\0")
+    except OSError:
+        return None
+    return dict(entry.split("=", 1) for entry in entries if "=" in entry) or None

@@ -233,18 +233,12 @@ def _concatenated_file_name(
     """Convert an expression such as ``"part_" + str(i) + ".csv"`` to a template, "part_{}.csv".
 
     ``index`` is the position of the last ``+``. Return None unless the expression ends with a file
-    extension, and has some other literal text.
+    extension.
     """
     last_term = instructions[index - 1].argument
     if type(last_term) is not str or not _FILE_NAME_ENDING.fullmatch(last_term):
         return None
-
-    template = _concatenation_template(instructions, index, parameters)
-
-    # A template such as "{}.csv" has no text of its own, and would match almost any file.
-    literal_text = re.sub(r"\{.*?\}", "", template)
-    stem = literal_text.rpartition(".")[0]
-    return template if re.search(r"\w", stem) else None
+    return _concatenation_template(instructions, index, parameters)
 
 
 def _concatenation_template(

@@ -40,6 +40,12 @@ def _statuses_differ(before: os.stat_result | None, now: os.stat_result | None) 
     return stamp_before != stamp_now
 
 
+def is_edited_since(path: str, time_ns: int) -> bool:
+    """Return whether a file's last change lies between a Unix time and now."""
+    status = files.status_of(path)
+    return status is not None and status.st_ctime_ns > time_ns and not files.is_from_future(status)
+
+
 def _sql_command_of(text: str) -> str:
     """Return the first letters of a possible query, such as "COPY" for "copy sales to 'a.csv'"."""
     prefix_length = len("COPY ")

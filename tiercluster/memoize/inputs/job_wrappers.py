@@ -17,7 +17,7 @@ from tiercluster.values.classes import derives_from
 from . import watching
 from .callers import find_caller, outermost_standard_function
 from .watching import Caller
-from .workers import live_workers
+from .workers import live_interpreters, live_workers, note_importing_worker
 
 # The entries of ``untracked`` that declare such receivers.
 OLDER_PROCESSES: Final = "workers:processes"
@@ -34,6 +34,8 @@ def wrap_thread_executor(submit: Callable[..., Any]) -> Callable[..., Any]:
             # Its jobs are copied to other interpreters, which we see no more than other processes.
             for watch in watching.active_watches():
                 watch.has_workers = True
+                note_importing_worker(watch.began_ns)
+            _record_receivers(live_interpreters())
             return submit(pool, fn, *args, **kwargs)
         return submit(pool, watching.bind_to_active_watches(fn), *args, **kwargs)
 

@@ -25,6 +25,7 @@ from tiercluster.platforms.paths import os_path
 
 from . import events, files
 from .callers import CodeRole, role_of
+from .file_changes import is_edited_since
 from .named_files import CallStrings
 from .watching import MAX_WATCHED, Caller, FileRead, Watch, innermost_watch
 
@@ -160,7 +161,7 @@ def record_kept_files(watch: Watch, strings: CallStrings) -> dict[str, str]:
     for held in _find_held_files(users, strings):
         path = os_path.realpath(held.name)
         kept[path] = FileRead(held.name, None, Caller.LIBRARY, held.is_database)
-        if _is_edited_since(path, IMPORTED_AT_NS) and not held.is_current():
+        if is_edited_since(path, IMPORTED_AT_NS) and not held.is_current():
             outdated[path] = held.name
 
     for path, read in kept.items():
@@ -168,7 +169,7 @@ def record_kept_files(watch: Watch, strings: CallStrings) -> dict[str, str]:
             outdated.pop(path, None)
         elif not read.is_database:
             watch.record_earlier_read(read.name, Caller.LIBRARY)
-        elif not _is_edited_since(path, watch.began_ns):  # or the library keeps its state there
+        elif not is_edited_since(path, watch.began_ns):  # or the library keeps its state there
             watch.record_read(read.name, Caller.LIBRARY, is_database=True)
     return outdated
 
@@ -193,11 +194,6 @@ def _is_outdated(path: str, read: FileRead) -> bool:
     if read.is_database or read.status is None or status is None:
         return False  # A connection sees changes, and a library looks again for a missing file.
     return stamp_of(status) != stamp_of(read.status)
-
-
-def _is_edited_since(path: str, time_ns: int) -> bool:
-    status = files.status_of(path)
-    return status is not None and status.st_ctime_ns > time_ns and not files.is_from_future(status)
 
 
 # --- what the web frameworks hold -----------------------------------------------------------------

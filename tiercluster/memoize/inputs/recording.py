@@ -41,6 +41,7 @@ from .relocation import Location, Relocator
 from .traces import HASHED, STATE_BYTES, Input, InputId, Kind, Root, secret_input
 from .value_strings import plain_strings_in, strings_in
 from .watching import Caller, VariableRead, Watch
+from .worker_inputs import WorkerInputs
 
 _FILE_READER = re.compile(r"(read|scan)_(csv|parquet|ipc|(nd)?json|avro|table|file)|imread")
 # With these, code gives a reader data that is in memory, or a temporary file.
@@ -93,6 +94,7 @@ class Recording:
 
         self._recall_settings_files()
         self._outdated_in_libraries = record_kept_files(watch, strings)
+        self._workers = WorkerInputs(watch, strings)
 
         self._rules = FileRules(watch, strings, _project_unless_home(checker), files_in_key)
         self._files = self._rules.files  # shared with the rules, which fill it in later
@@ -613,6 +615,14 @@ class Recording:
         is_in_key = library_variables.is_in_key(name, packages_in_key)
         return library_variables.may_affect_result(name) and not is_in_key
 
+    def _may_matter_to_workers(self, name: str) -> bool:
+        """Return whether an environment variable is an input that the workers may read too."""
+        if name in self._variables:
+            # A library such as joblib reads some variables only to give its workers other values.
+            return name in self._strings.all_strings or environment.selects_service(name)
+        is_in_key = library_variables.is_in_key(name, self._strings.packages)
+        return is_in_key and not self._watch.exclusions.excludes_variable(name)
+
     def _code_uses_environment(self) -> bool:
         return not environment.ENVIRONMENT_ACCESSORS.isdisjoint(self._strings.identifiers)
 
@@ -638,6 +648,7 @@ class Recording:
         """Yield a reason and a remedy for each group of files whose changes would go unnoticed."""
         yield from self._find_too_many_files()
         yield from self._find_started_programs()
+        yield from self._workers.find_hidden_inputs(self._may_matter_to_workers)
 
         for path, name in sorted(self._outdated_in_libraries.items()):
             if path in self._files:
