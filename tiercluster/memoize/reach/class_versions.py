@@ -11,9 +11,10 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Collection
 from functools import cache
-from typing import NamedTuple
+from operator import is_
+from typing import Any, NamedTuple
 
-from .guards import Guards
+from tiercluster.common.patching import unpatched
 
 # In ``PyTypeObject``, ``tp_version_tag`` follows the object's header and 46 pointers or sizes.
 _TAG_OFFSET = object.__basicsize__ + 46 * ctypes.sizeof(ctypes.c_void_p)
@@ -21,91 +22,84 @@ _Tag = ctypes.c_char * ctypes.sizeof(ctypes.c_uint)
 _NO_TAG = bytes(ctypes.sizeof(_Tag))
 
 
-class _TaggedClass(NamedTuple):
-    """A class, a live view of its version tag, and the value that the tag had at first."""
+class ClassVersion(NamedTuple):
+    """The members of a class at one moment.
+
+    Attributes:
+        tag: A live view of the class's version tag.
+        original_tag: The value that the tag had at that moment.
+        members: The members, with the original in place of each wrapper of tiercluster's own.
+    """
 
     cls: type
     tag: memoryview
     original_tag: bytes
+    members: list[Any]
 
-    @property
-    def is_unchanged(self) -> bool:
+    @staticmethod
+    def of(cls: type) -> ClassVersion:
+        """Return the present version of a class."""
+        # The tag comes first, so that it does not hide a change while the members are listed.
+        tag = _tag_of(cls) if _are_tags_readable() else memoryview(_NO_TAG)
+        return ClassVersion(cls, tag, original_tag=bytes(tag), members=_members_of(cls))
+
+    def has_same_tag(self) -> bool:
         return self.original_tag != _NO_TAG and bytes(self.tag) == self.original_tag
+
+    def is_current(self) -> bool:
+        if self.has_same_tag():
+            return True
+        members = _members_of(self.cls)
+        return len(members) == len(self.members) and all(map(is_, members, self.members))
 
 
 class _Checks(NamedTuple):
     """How to check a set of classes: most by their tags, and the rest member by member.
 
     Attributes:
-        tags: The tag of each of the ``tagged`` classes.
-        original_tags: The original values of these tags, joined so that one comparison checks all.
-        member_guards: The guards for the members of all other classes.
+        tags: The tag of each class that still had its original one.
+        original_tags: The values of these tags, joined so that one comparison checks all.
+        others: The other classes.
     """
 
-    tagged: list[_TaggedClass]
     tags: list[memoryview]
     original_tags: bytes
-    member_guards: Guards
-
-    @staticmethod
-    def combine(classes: list[_TaggedClass], member_guards: Guards) -> _Checks:
-        """Check these classes by their tags, and all others by the guards for their members."""
-        return _Checks(
-            tagged=classes,
-            tags=[tagged.tag for tagged in classes],
-            original_tags=b"".join(tagged.original_tag for tagged in classes),
-            member_guards=member_guards,
-        )
+    others: list[ClassVersion]
 
 
 class ClassVersions:
-    """The members of some classes at one moment. This keeps the classes alive."""
+    """The members of many classes at one moment. This keeps the classes alive."""
 
-    def __init__(self, classes: Collection[type]) -> None:
-        # The tags come first, so that they do not hide a change while the members are listed.
-        tagged = [_with_tag(cls) for cls in classes]
-        self._guards_by_class_id = {id(cls): _watch_members(cls) for cls in classes}
-        self._checks = self._choose_checks(tagged, earlier_member_guards=Guards())
+    def __init__(self, versions: Collection[ClassVersion]) -> None:
+        self._versions = versions
+        self._checks = self._choose_checks()
 
     def are_current(self) -> bool:
         checks = self._checks
         if b"".join(checks.tags) != checks.original_tags:
             # Some classes change often, such as those that we patch during each run.
-            checks = self._checks = self._choose_checks(checks.tagged, checks.member_guards)
-        return checks.member_guards.all_pass()
+            checks = self._checks = self._choose_checks()
+        return all(map(ClassVersion.is_current, checks.others))
 
-    def _choose_checks(self, classes: list[_TaggedClass], earlier_member_guards: Guards) -> _Checks:
-        """Decide for each class whether to check it by its version tag, or member by member.
-
-        CPython gives a class a new *version tag* after any assignment to the class. While the tag
-        is the original one, the class is unchanged. After that, only its members can tell.
-
-        Args:
-            classes: The classes that were checked by their tags so far.
-            earlier_member_guards: The checks for the members of all other classes.
-        """
-        member_guards = Guards()
-        member_guards.extend(earlier_member_guards)
-
-        unchanged_classes = []
-        for tagged in classes:
-            if tagged.is_unchanged:
-                unchanged_classes.append(tagged)
+    def _choose_checks(self) -> _Checks:
+        tagged = []
+        others = []
+        for version in self._versions:
+            if version.has_same_tag():
+                tagged.append(version)
             else:
-                member_guards.extend(self._guards_by_class_id[id(tagged.cls)])
+                others.append(version)
 
-        return _Checks.combine(unchanged_classes, member_guards)
+        return _Checks(
+            tags=[version.tag for version in tagged],
+            original_tags=b"".join(version.original_tag for version in tagged),
+            others=others,
+        )
 
 
-def _with_tag(cls: type) -> _TaggedClass:
-    tag = _tag_of(cls) if _are_tags_readable() else memoryview(_NO_TAG)
-    return _TaggedClass(cls, tag, original_tag=bytes(tag))
-
-
-def _watch_members(cls: type) -> Guards:
-    guards = Guards()
-    guards.watch_contents(vars(cls).values())
-    return guards
+def _members_of(cls: type) -> list[Any]:
+    # Copy the members first, since another thread may be changing the class.
+    return list(map(unpatched, list(vars(cls).values())))
 
 
 def _tag_of(cls: type) -> memoryview:

@@ -21,7 +21,7 @@ from tiercluster.memoize.hashing.stand_ins import StandsFor
 from tiercluster.memoize.hashing.states import peek_attribute
 from tiercluster.values.classes import SCRIPTS, has_instance_dict, module_defining
 
-from .class_versions import ClassVersions
+from .class_versions import ClassVersion, ClassVersions
 from .guards import Guards
 from .members import unwrap_descriptor
 from .variables import closure_of
@@ -56,14 +56,21 @@ class MonkeyPatch(NamedTuple):
         return unwrapped if is_standard else self.definitions
 
 
+class _SearchedClass(NamedTuple):
+    version: ClassVersion
+    patches: list[MonkeyPatch]
+
+
 class _Search(NamedTuple):
     """The patches in a package's classes, with the means to tell that they are still the same.
 
     Attributes:
+        classes: The classes, by id.
         modules: The package's modules that were loaded.
     """
 
     patches: list[MonkeyPatch]
+    classes: dict[int, _SearchedClass]
     versions: ClassVersions
     modules: Sequence[str]
 
@@ -74,17 +81,25 @@ _searches: Recent[str, _Search] = Recent(MAX_MODULES)
 def monkey_patches_in(package: str) -> list[MonkeyPatch]:
     """Return the user's patches in the classes of a library's loaded modules.
 
-    The answer is reused until one of these classes changes, or the library loads another module.
+    Each class is searched once, and again only if it has changed.
     """
     modules = _group_modules(len(sys.modules)).get(package, ())
-    search = _searches.get(package)
-    if search is None or search.modules != modules or not search.versions.are_current():
-        classes = _with_bases(_classes_in(modules))
-        versions = ClassVersions(classes)
-        patches = [patch for cls in classes for patch in _patches_in(cls)]
-        search = _Search(patches, versions, modules)
-        _searches.put(package, search)
-    return search.patches
+    earlier = _searches.get(package)
+    if earlier is not None and earlier.modules == modules and earlier.versions.are_current():
+        return earlier.patches
+
+    earlier_classes = {} if earlier is None else earlier.classes
+    classes = {}
+    for cls in _with_bases(_classes_in(modules)):
+        searched = earlier_classes.get(id(cls))
+        if searched is None or not searched.version.is_current():
+            searched = _SearchedClass(ClassVersion.of(cls), list(_patches_in(cls)))
+        classes[id(cls)] = searched
+
+    patches = [patch for searched in classes.values() for patch in searched.patches]
+    versions = ClassVersions([searched.version for searched in classes.values()])
+    _searches.put(package, _Search(patches, classes, versions, modules))
+    return patches
 
 
 @lru_cache(1)
