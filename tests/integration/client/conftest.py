@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tests.harness.stores import StoreUnderTest
 from tiercluster import Client
@@ -13,7 +14,7 @@ from tiercluster import Client
 
 @pytest.fixture
 def caller(triple: ServedCluster) -> Iterator[Client]:
-    with Client(triple.address, timeout=2.0) as client:
+    with Client(triple.address, timeout=WAIT_TIMEOUT_S) as client:
         yield client
 
 

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from tests.harness.memory_cluster import Answer, failed
+from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, errors
 from tiercluster.client.setup import connection_of
@@ -69,7 +70,7 @@ def test_concurrent_reads_are_merged_and_one_left_out_is_sent_alone(
 
 
 def test_a_client_can_be_used_in_one_loop_after_the_other(triple: ServedCluster) -> None:
-    client = AsyncClient(triple.address)
+    client = AsyncClient(triple.address, timeout=WAIT_TIMEOUT_S)
     assert asyncio.run(client.set("k", 1)) is True
     assert asyncio.run(client.get("k")) == 1
 
@@ -157,12 +158,13 @@ def test_the_deadline_holds_beside_calls_that_are_answered(triple: ServedCluster
 
 def test_calls_that_wait_at_the_close_are_unavailable(triple: ServedCluster) -> None:
     async def main() -> None:
-        client = AsyncClient(triple.address, timeout=5)
+        client = AsyncClient(triple.address, timeout=WAIT_TIMEOUT_S)
         await client.set("k", 1)
         for node in triple.nodes.values():
             node.script(Kind.GET, lambda _: None)
         waiting = asyncio.create_task(client.get("k"))
-        await asyncio.sleep(0.05)
+        while not any(node.asked(Kind.GET) for node in triple.nodes.values()):
+            await asyncio.sleep(0.001)
         await client.aclose()
         with pytest.raises(errors.Unavailable, match="closed"):
             await waiting
@@ -284,7 +286,7 @@ def test_a_client_that_waits_for_events_and_calls_nothing_stays_subscribed(
         await client.on_event(lambda event: None)
         await asyncio.sleep(0.5)  # its start-up requests are done
         before = subscriptions()
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             while subscriptions() < before + 3:
                 await asyncio.sleep(0.02)
 

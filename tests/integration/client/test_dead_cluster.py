@@ -15,6 +15,8 @@ from tiercluster import AsyncClient, Client, errors
 from tiercluster.cluster.session import outages
 from tiercluster.cluster.session.session import Session
 
+from .client_world import patiently
+
 CALLS = 50
 LONG_S = 3600.0  # long enough to hang a test whose call waits for it
 
@@ -83,4 +85,5 @@ def test_calls_fail_fast_for_a_dead_node_that_the_map_shows_as_up(
             with pytest.raises(errors.Unavailable, match="no connection to n2"):
                 client.get(bad)
         assert not waits
-        assert client.get(good) == 1
+        with patiently(client):
+            assert client.get(good) == 1

@@ -10,6 +10,7 @@ import pytest
 
 from tests.harness.cluster import wait_until
 from tests.harness.memory_cluster import Answer
+from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.samples import too_large
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client, errors
@@ -31,7 +32,7 @@ def test_a_value_that_no_tier_stores_is_not_reported_as_a_failed_condition(
     single: ServedCluster,
 ) -> None:
     single["n1"].script(Kind.STORE, lambda _: (Status.OK, Stored((UNSTORED,)), b""))
-    with Client(single.address) as client:
+    with Client(single.address, timeout=WAIT_TIMEOUT_S) as client:
         for write in (
             lambda: client.add("k", 1),
             lambda: client.replace("k", 1),
@@ -54,7 +55,10 @@ def test_each_refusal_is_an_error_of_its_own(
     single: ServedCluster, status: Status, error: type[Exception]
 ) -> None:
     single["n1"].script(Kind.STORE, lambda _: (status, Refusal("because"), b""))
-    with Client(single.address) as client, pytest.raises(error, match="because"):
+    with (
+        Client(single.address, timeout=WAIT_TIMEOUT_S) as client,
+        pytest.raises(error, match="because"),
+    ):
         client.set("k", 1)
 
 
@@ -71,7 +75,7 @@ def test_an_answer_that_does_not_fit_is_a_protocol_error(
     single: ServedCluster, answer: Answer
 ) -> None:
     single["n1"].script(Kind.GET, lambda _: answer)
-    with Client(single.address) as client:
+    with Client(single.address, timeout=WAIT_TIMEOUT_S) as client:
         for _ in range(2):
             with pytest.raises(errors.ProtocolError):
                 client.get("k")
@@ -80,7 +84,7 @@ def test_an_answer_that_does_not_fit_is_a_protocol_error(
 
 def test_an_undecodable_reply_fails_the_call_but_not_the_client(single: ServedCluster) -> None:
     node = single["n1"]
-    with Client(single.address) as client:
+    with Client(single.address, timeout=WAIT_TIMEOUT_S) as client:
         client.set("k", 1)
         node.script(Kind.GET, lambda _: [b"\xff" * 40, b""])
         with pytest.raises(errors.ProtocolError):
@@ -104,9 +108,12 @@ def test_a_node_of_another_version_is_an_error_that_says_which_side_to_upgrade(
 
 def test_unreadable_stored_bytes_are_a_serialization_error(single: ServedCluster) -> None:
     single["n1"].script(Kind.GET, lambda _: (Status.OK, Values((2,), b"\2"), b"\xff\xff"))
-    with Client(single.address) as client, pytest.raises(errors.SerializationError):
+    with (
+        Client(single.address, timeout=WAIT_TIMEOUT_S) as client,
+        pytest.raises(errors.SerializationError),
+    ):
         client.get("k")
-    with Client(single.address, on_error="miss") as client:
+    with Client(single.address, timeout=WAIT_TIMEOUT_S, on_error="miss") as client:
         assert client.get("k", "default") == "default"
         assert client.stats().swallowed == {"SerializationError": 1}
 
@@ -151,7 +158,7 @@ def test_with_on_error_miss_a_failing_cluster_is_a_miss(
 
 
 def test_wrong_arguments_are_raised_even_where_errors_are_swallowed(single: ServedCluster) -> None:
-    with Client(single.address, on_error="miss") as client:
+    with Client(single.address, timeout=WAIT_TIMEOUT_S, on_error="miss") as client:
         with pytest.raises(errors.InvalidKey):
             client.get("")
         with pytest.raises(errors.ValueTooLarge):
@@ -171,7 +178,7 @@ def test_an_invalid_version_is_wrong_usage(single: ServedCluster) -> None:
 
 def test_incr_raises_for_an_overflow_and_for_an_absent_key(single: ServedCluster) -> None:
     single["n1"].script(Kind.INCR, lambda _: (Status.BAD_REQUEST, Refusal("past 64 bits"), b""))
-    with Client(single.address) as client:
+    with Client(single.address, timeout=WAIT_TIMEOUT_S) as client:
         with pytest.raises(errors.SerializationError, match="64 bits"):
             client.incr("n")
         single["n1"].script(Kind.INCR, lambda _: (Status.OK, Counter(False, True, 0, 0), b""))

@@ -17,7 +17,7 @@ from tiercluster import Client, errors
 from tiercluster.cluster.protocol.messages import Kind, MapUpdate, Status
 from tiercluster.tiermap import TIERS, Event, encode_map
 
-from .client_world import connect_to_all, lose, once
+from .client_world import connect_to_all, lose, once, patiently
 
 
 def lose_pushes(cluster: ServedCluster) -> None:
@@ -65,7 +65,8 @@ def test_a_write_that_failed_while_the_node_was_away_is_not_delivered_later(
     single: ServedCluster,
 ) -> None:
     with Client(single.address, timeout=0.5) as client:
-        client.set("k", 1)
+        with patiently(client):
+            client.set("k", 1)
         single.kill("n1")
         for _ in range(3):
             with pytest.raises(errors.TierclusterError):
@@ -89,9 +90,11 @@ def test_a_call_fails_at_once_if_no_member_is_reachable() -> None:
 
 def test_a_write_sent_before_all_nodes_died_has_an_unknown_outcome(single: ServedCluster) -> None:
     with Client(single.address, timeout=2) as client:
-        client.get("k")
-        single["n1"].script(Kind.STORE, lambda request: None)
-        gone = threading.Timer(0.2, single.close)
+        with patiently(client):
+            client.get("k")
+        has_arrived = threading.Event()
+        single["n1"].script(Kind.STORE, lambda request: has_arrived.set())
+        gone = threading.Thread(target=lambda: has_arrived.wait(WAIT_TIMEOUT_S) and single.close())
         gone.start()
         with pytest.raises(errors.Unavailable, match="not known whether this was applied: no mem"):
             client.set("k", 1)
@@ -102,7 +105,7 @@ def test_a_write_sent_before_all_nodes_died_has_an_unknown_outcome(single: Serve
 
 def test_dead_seeds_do_not_matter_while_one_lives(triple: ServedCluster) -> None:
     seeds = f"127.0.0.1:9,{triple['n2'].address},127.0.0.1:10"
-    with Client(seeds) as client:
+    with Client(seeds, timeout=WAIT_TIMEOUT_S) as client:
         connect_to_all(triple, client)
 
 
@@ -112,11 +115,13 @@ def test_a_cluster_recreated_at_the_same_address_is_accepted(
 ) -> None:
     single.restart("n1")  # so that its map has a higher version than a new one
     with Client(single.address, timeout=1) as client:
-        client.set("k", 1)
+        with patiently(client):
+            client.set("k", 1)
         single.close()
         with ServedCluster(addresses=[single.address], **changed):
             assert eventually(lambda: client.set("k", 2)) is True
-            assert client.explain("k").version == 1
+            with patiently(client):
+                assert client.explain("k").version == 1
 
 
 def eventually(call: Callable[[], object]) -> object:
@@ -253,7 +258,7 @@ def test_events_are_delivered_in_order(triple: ServedCluster, caller: Client) ->
     caller.on_event(callback)
     for ref in ("n3/cold", "n3/warm"):
         triple.commit(failed(ref))
-    assert arrived.wait(5)
+    assert arrived.wait(WAIT_TIMEOUT_S)
     assert [event.version for event in told] == [triple.map.version - 1, triple.map.version]
 
 

@@ -23,7 +23,7 @@ from .client_world import connect_to_all, once
 
 def test_load_that_is_shed_three_times_is_given_up(single: ServedCluster) -> None:
     single["n1"].script(Kind.GET, lambda _: (Status.SHED, Refusal("full"), b""))
-    with Client(single.address, timeout=5) as client:
+    with Client(single.address, timeout=WAIT_TIMEOUT_S) as client:
         with pytest.raises(errors.Unavailable, match="is shedding load"):
             client.get("k")
         assert len(single["n1"].asked(Kind.GET)) == 3
@@ -34,7 +34,7 @@ def test_an_unknown_outcome_is_repeated_only_if_that_does_no_harm(single: Served
     unknown: Answer = Status.UNKNOWN_OUTCOME, Refusal("forgotten"), b""
     node.script(Kind.STORE, once(unknown, unknown, then=node.answer))
     node.script(Kind.INCR, lambda _: unknown)
-    with Client(single.address) as client:
+    with Client(single.address, timeout=WAIT_TIMEOUT_S) as client:
         with pytest.raises(errors.DeadlineExceeded, match="not known"):
             client.add("k", 1)
         assert client.set("k", 1) is True
@@ -46,7 +46,7 @@ def test_an_unknown_outcome_is_repeated_only_if_that_does_no_harm(single: Served
 def test_a_silent_node_is_asked_again_with_the_same_id(single: ServedCluster) -> None:
     node = single["n1"]
     node.script(Kind.INCR, once(None, then=node.answer))
-    with Client(single.address) as client:
+    with Client(single.address, timeout=WAIT_TIMEOUT_S) as client:
         client.set("n", 1)
         assert client.incr("n") == 2
     first, second = node.asked(Kind.INCR)

@@ -14,6 +14,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
+from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
 from tiercluster.errors import Unavailable
@@ -71,7 +72,7 @@ def test_a_failure_and_its_time_are_reported(triple: ServedCluster, spans: Any) 
         node.script(Kind.GET, lambda _: (Status.SHED, Refusal("full"), b""))
 
     async def test() -> None:
-        async with AsyncClient(triple.address, timeout=1.0, namespace="shop") as client:
+        async with AsyncClient(triple.address, timeout=WAIT_TIMEOUT_S, namespace="shop") as client:
             await client.set("k", 1)
             with pytest.raises(Unavailable):
                 await client.get("k")

@@ -12,11 +12,15 @@ from typing import Any
 import pytest
 import zmq
 
+from tests.harness.memory_cluster import MemoryNode
+from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, errors
 from tiercluster import errors as all_errors
 from tiercluster.cluster.net.curve_keys import make_keys
 from tiercluster.cluster.protocol.messages import Kind, MapUpdate, Refusal, Status, Welcome
+from tiercluster.cluster.session import session
+from tiercluster.common.clock import monotonic
 from tiercluster.tiermap import TierMap, encode_map
 
 
@@ -25,6 +29,16 @@ def what_get_raises(address: str, timeout: float = 0.3) -> str:
         with pytest.raises(errors.TierclusterError) as caught:
             client.get("k")
         return str(caught.value)
+
+
+def time_out_once_answered(node: MemoryNode, kind: Kind, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Move the client's clock past any deadline, once the node has answered a request."""
+
+    def clock() -> float:
+        has_answered = len(node.asked(kind)) > 1
+        return monotonic() + (10 * WAIT_TIMEOUT_S if has_answered else 0)
+
+    monkeypatch.setattr(session, "monotonic", clock)
 
 
 @pytest.fixture
@@ -59,7 +73,7 @@ def test_a_member_without_keys_is_not_taken_for_one_that_is_down(
     for name in ("cluster", "client"):
         make_keys(tmp_path, name)
     with (
-        Client(single.address, credentials=tmp_path) as client,
+        Client(single.address, credentials=tmp_path, timeout=WAIT_TIMEOUT_S) as client,
         pytest.raises(errors.Unavailable, match="responds, but rejects these credentials"),
     ):
         client.get("k")
@@ -79,12 +93,15 @@ def test_an_address_that_no_name_server_knows_is_named() -> None:
     assert "nowhere.invalid:7701" in what_get_raises("nowhere.invalid:7701")
 
 
-def test_a_cluster_that_has_not_formed_says_so(single: ServedCluster) -> None:
+def test_a_cluster_that_has_not_formed_says_so(
+    single: ServedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     nothing = encode_map(TierMap())
     node = single["n1"]
     node.script(Kind.HELLO, lambda _: (Status.OK, Welcome("n1", "n1-1", nothing), b""))
     node.script(Kind.SUBSCRIBE, lambda _: (Status.OK, MapUpdate(0, nothing), b""))
-    text = what_get_raises(single.address)
+    time_out_once_answered(node, Kind.SUBSCRIBE, monkeypatch)
+    text = what_get_raises(single.address, WAIT_TIMEOUT_S)
     assert text.startswith(f"reached {single.address}, but the cluster has not formed yet")
     assert "etcd" not in text
 
@@ -96,7 +113,7 @@ def test_a_cluster_that_has_not_formed_says_so(single: ServedCluster) -> None:
             Status.DEADLINE,
             "n1 got the request after its deadline (overloaded node or slow network)",
         ),
-        (Status.RETRY, "timed out after 0.3 s: lease handoff"),
+        (Status.RETRY, f"timed out after {WAIT_TIMEOUT_S:g} s: lease handoff"),
     ],
 )
 def test_a_timeout_says_why_the_node_did_not_answer(
@@ -105,7 +122,8 @@ def test_a_timeout_says_why_the_node_did_not_answer(
     # A busy host would look like a slow link, which lengthens the timeout.
     monkeypatch.setattr("tiercluster.cluster.protocol.round_trip.LAN_S", 3600.0)
     single["n1"].script(Kind.GET, lambda _: (status, Refusal("lease handoff"), b""))
-    assert text in what_get_raises(single.address)
+    time_out_once_answered(single["n1"], Kind.GET, monkeypatch)
+    assert text in what_get_raises(single.address, WAIT_TIMEOUT_S)
 
 
 def test_a_swallowed_error_says_where_the_others_are_counted(

@@ -147,7 +147,7 @@ def test_the_event_loop_neither_compresses_nor_decompresses(
         monkeypatch.setattr(compression, name, watched)
 
     async def store_and_fetch() -> None:
-        async with AsyncClient(server.address()) as client:
+        async with AsyncClient(server.address(), timeout=WAIT_TIMEOUT_S) as client:
             for name in "file", "parts":
                 assert await client.set(name, VALUES[name])
                 assert await client.get(name) == VALUES[name]

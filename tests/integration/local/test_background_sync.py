@@ -131,7 +131,7 @@ def test_a_failed_sync_is_logged(
 
     monkeypatch.setattr(background_sync, "sync_data", fail)
     assert local.cached(persist=True)(make_bytes)(1) == make_bytes(1)
-    wait_until(lambda: "a power failure may lose them" in caplog.text, "the warning", 10.0)
+    wait_until(lambda: "a power failure may lose them" in caplog.text, "the warning")
 
 
 def test_the_sync_of_an_inner_result_is_not_an_input_of_the_outer_function(local: Client) -> None:

@@ -51,6 +51,8 @@ def test_another_task_computes_if_the_first_fails(cache: Client, mishap: str) ->
             runs.append(1)
             is_first = len(runs) == 1
             started.set()
+            if is_first and mishap == "is cancelled":
+                await asyncio.Future()  # it cannot finish before it is cancelled
             await asyncio.sleep(UPSTREAM_S)
             if is_first and mishap == "raises":
                 raise ConnectionError

@@ -24,6 +24,7 @@ def test_a_node_that_is_late_has_its_last_answer_for_a_while(
 ) -> None:
     reports = MemberReports("n1", None)
     assert set(reports.collect(cluster.map)) == {"n2", "n3"}
+    monkeypatch.setattr(http, "MAX_STATUS_AGE_S", 3600.0)
     cluster["n2"].script(Kind.STATUS, lambda request: None)
     assert set(reports.collect(cluster.map)) == {"n2", "n3"}
     monkeypatch.setattr(http, "MAX_STATUS_AGE_S", 0.2)  # less than the wait for an answer
