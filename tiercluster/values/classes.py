@@ -63,7 +63,7 @@ class Scope(NamedTuple):
             name.
         jars: The cookie jars of the API clients in the call's key, by id.
         generator_states: The state in which a hit must leave each global random generator.
-        streams_read: The numbers of the streams in the arguments that a hit must move to the end.
+        streams_read: Where a hit must leave the streams in the arguments; see `Trace`.
     """
 
     script: Mapping[str, Any]
@@ -74,7 +74,7 @@ class Scope(NamedTuple):
     stored_classes: set[type]
     jars: dict[int, Any]
     generator_states: dict[str, bytes]
-    streams_read: list[int]
+    streams_read: list[bytes | int]
 
     @classmethod
     def of_new_call(cls, script: Mapping[str, Any], function_classes: dict[str, type]) -> Scope:

@@ -14,6 +14,7 @@ from tests.harness.projects import Project
 from tiercluster import Client
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.hashing import changes
+from tiercluster.memoize.keys.argument_hashes import ArgumentHasher
 
 Log = pytest.LogCaptureFixture
 SHOP = """
@@ -165,11 +166,31 @@ def test_a_batch_that_changes_an_item_is_not_stored(cache: Client, caplog: Log) 
     assert ["argument 'stacks'" in warning for warning in caplog.messages] == [True]
 
 
-@pytest.mark.parametrize(("size", "is_stored"), [(1, False), (2, True)])
-def test_a_stream_may_be_used_up_but_not_moved(cache: Client, size: int, is_stored: bool) -> None:
-    read = cache.cached(lambda stream, size: stream.read(size))
-    read(io.BytesIO(b"ab"), size)
-    assert bool(read.explain(io.BytesIO(b"ab"), size)) == is_stored
+@pytest.mark.parametrize(("start", "end"), [(0, 1), (0, 3), (2, 0), (0, 9)])
+def test_a_hit_leaves_a_stream_where_the_run_did(cache: Client, start: int, end: int) -> None:
+    move = cache.cached(lambda stream: stream.seek(end))
+    for is_hit in False, True:
+        stream = io.BytesIO(b"abc")
+        stream.seek(start)
+        assert bool(move.explain(stream)) == is_hit
+        assert (move(stream), stream.tell()) == (end, end)
+
+
+def test_an_uploaded_image_is_cached(cache: Client) -> None:
+    Image.new("L", (2, 3)).save(upload := io.BytesIO(), "png")
+    size_of = cache.cached(lambda stream: Image.open(stream).size)
+    assert size_of(io.BytesIO(upload.getvalue())) == (2, 3)
+    assert size_of.explain(io.BytesIO(upload.getvalue()))
+
+
+def test_a_stored_number_without_a_position_means_the_end_of_the_stream(
+    cache: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ArgumentHasher, "find_streams_read", lambda *_, **__: (0,))
+    read = cache.cached(lambda stream: stream.read())
+    read(io.BytesIO(b"ab"))
+    assert read.explain(stream := io.BytesIO(b"ab"))
+    assert (read(stream), stream.tell()) == (b"ab", 2)
 
 
 def test_a_hit_uses_up_the_streams_that_the_run_has_read(cache: Client) -> None:

@@ -67,7 +67,6 @@ class StreamPosition(NamedTuple):
 
     stream: io.BytesIO | io.StringIO
     offset: int
-    is_at_end: bool
 
 
 class ObjectSnapshot(NamedTuple):
@@ -115,8 +114,6 @@ def is_mutated(before: Fingerprint, after: Fingerprint, assigned: Collection[str
     """
     if before.digest_without_caches != after.digest_without_caches:
         return True
-    if _has_partly_read_stream(before, after):
-        return True
     return _has_overwritten_cache(before, after, assigned)
 
 
@@ -132,18 +129,6 @@ def _has_overwritten_cache(
 
         # ``order.total = 5`` is a real change, even if ``total`` is a cached property.
         if entry.role is AttributeRole.CACHED_PROPERTY and entry.name in assigned:
-            return True
-    return False
-
-
-def _has_partly_read_stream(before: Fingerprint, after: Fingerprint) -> bool:
-    """Return whether a function has moved the position of a `BytesIO`, but not to its end.
-
-    A cache hit can imitate reading a stream only if the stream was read to its end
-    (`repeat_stream_reads`).
-    """
-    for old, new in zip(before.stream_positions, after.stream_positions, strict=False):
-        if new.offset != old.offset and not new.is_at_end:
             return True
     return False
 

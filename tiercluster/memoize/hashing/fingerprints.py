@@ -1644,9 +1644,7 @@ class Hasher:
         else:
             content, newline = io.StringIO.__getstate__(stream)[:2]  # type: ignore[index]
 
-        offset = stream.tell()
-        position = StreamPosition(stream, offset, is_at_end=offset == len(content))
-        self._graph.stream_positions.append(position)
+        self._graph.stream_positions.append(StreamPosition(stream, offset=stream.tell()))
         return State(attributes(stream), extras=(content, newline))
 
     def _sentinel_state(self, value: Any) -> State:

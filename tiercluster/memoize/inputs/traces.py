@@ -246,8 +246,8 @@ class Trace:
         place: A hash of the host, checkout and working directory of the call, if it has inputs.
         used_network: Whether the run has talked to a server, whose answer may change unseen.
         ttl_s: The TTL that the result was stored with, from which a reader can tell its age.
-        streams_read: The numbers of the in-memory streams in the arguments that a hit has to move
-            to their ends.
+        streams_read: The packed number and position of each in-memory stream in the arguments that
+            a hit has to move. A bare number, as version 0.2 stored it, means the stream's end.
     """
 
     inputs: tuple[Input, ...] = ()
@@ -256,7 +256,7 @@ class Trace:
     place: Annotated[bytes, Size(STATE_BYTES)] = b""
     used_network: bool = False
     ttl_s: float | None = None
-    streams_read: tuple[int, ...] = ()
+    streams_read: tuple[Annotated[bytes, Size(12, 12)] | int, ...] = ()
 
     def pack(self) -> bytes:
         """Serialize and compress the trace. An empty trace gives empty bytes.

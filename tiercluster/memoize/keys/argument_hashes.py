@@ -7,6 +7,7 @@ arguments.
 from __future__ import annotations
 
 import io
+import struct
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import lru_cache
 from inspect import Parameter
@@ -45,6 +46,7 @@ MAX_ARGUMENT_SYMBOLS: Final = 4096  # that a process keeps for reuse
 _CHANGED = (
     "modified its argument {}. A cache hit would skip that change, so the result is not stored"
 )
+_STREAM_MOVE = struct.Struct(">Iq")  # the number of a stream in the arguments, and its position
 _PASS_CONTENTS = "Pass the contents of the stream instead, as in stream.getvalue()"
 _NO_FINGERPRINT = Fingerprint(b"", b"")
 
@@ -285,14 +287,14 @@ class ArgumentHasher:
         call.modules = call.modules | hasher.modules
         call.has_client |= hasher.has_client
 
-    def find_streams_read(self, call: Call, *, is_batch: bool) -> tuple[int, ...]:
-        """Return the numbers of the in-memory streams that a run has read to their ends.
+    def find_streams_read(self, call: Call, *, is_batch: bool) -> tuple[bytes, ...]:
+        """Return the number and the new position of each in-memory stream that a run has moved.
 
         Raises:
             ChangedArgument: There is one in a batch, whose hits do not move streams.
         """
         moved = {
-            number: argument.name
+            _STREAM_MOVE.pack(number, position.stream.tell()): argument.name
             for number, (argument, position) in enumerate(_streams_in(call))
             if position.stream.tell() != position.offset
         }
@@ -325,10 +327,14 @@ def _advise_on_unhashable(value: Any) -> str:
     )
 
 
-def repeat_stream_reads(call: Call, numbers: Collection[int]) -> None:
-    """Move the streams that `ArgumentHasher.find_streams_read` has listed to their ends."""
+def repeat_stream_reads(call: Call, moves: Collection[bytes | int]) -> None:
+    """Leave a call's streams where the run did; see `ArgumentHasher.find_streams_read`."""
+    packed_moves = (move for move in moves if isinstance(move, bytes))
+    offsets = dict(map(_STREAM_MOVE.unpack, packed_moves))
     for number, (_, position) in enumerate(_streams_in(call)):
-        if number in numbers:
+        if number in offsets:
+            position.stream.seek(max(offsets[number], 0))
+        elif number in moves:
             position.stream.seek(0, io.SEEK_END)
 
 
