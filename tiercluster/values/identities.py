@@ -38,8 +38,11 @@ def find_repeated_objects(value: Any) -> set[int]:
 
     The value must be one that `converter.dumps` accepts, which limits the time that this takes.
     """
-    repeated_ids = set[int]()
-    seen_ids = set[int]()
+    repeated_ids: set[int] = set()
+    if type(value) in PRIMITIVE_TYPES:
+        return repeated_ids
+
+    seen_ids: set[int] = set()
     seen_objects = []  # While an object is alive, no other can get its id.
 
     # Hot path: the objects of one class are handled together, without Python code for each.

@@ -35,7 +35,7 @@ from tiercluster.values import signed
 from tiercluster.values.classes import WouldBeLost, current_scope, module_of
 from tiercluster.values.converter import WithRepeats, first_copies
 from tiercluster.values.derived_shapes import needs_type_arguments
-from tiercluster.values.encodings import ENVELOPE, RAW, SIGNED
+from tiercluster.values.encodings import ENVELOPE, SIGNED
 from tiercluster.values.envelopes import Large
 from tiercluster.values.identities import find_repeated_objects
 from tiercluster.values.pieces import Piece
@@ -172,7 +172,7 @@ class ResultCodec(ValueCodec):
 
         # Only a pickle imports its modules when it is read. It is also the quicker way to keep an
         # object that occurs twice from coming back as two.
-        repeated_ids = find_repeated_objects(value) if flags != RAW else ()
+        repeated_ids = find_repeated_objects(value)
         if can_pickle and (repeated_ids or new_modules.define_an_encoded_class()):
             with suppress(SerializationError):
                 return self._draft_pickle(value, encoded_key)
