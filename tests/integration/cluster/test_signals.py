@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 import platform
 import re
@@ -40,16 +41,23 @@ def threads(process: int) -> list[int]:
 
 
 def _refuses(task: Path, number: signal.Signals) -> bool:
-    blocked = re.search(r"SigBlk:\s*([0-9a-f]+)", (task / "status").read_text())
+    try:
+        status = (task / "status").read_text()
+    except FileNotFoundError, ProcessLookupError:  # the thread has just ended
+        return True
+    blocked = re.search(r"SigBlk:\s*([0-9a-f]+)", status)
     assert blocked is not None
     return bool(int(blocked[1], 16) >> (number - 1) & 1)
 
 
 def hit(process: int, thread: int, number: signal.Signals) -> None:
-    """The signal goes to this thread; os.kill leaves the choice to the system."""
+    """The signal goes to this thread; os.kill leaves the choice to the system.
+
+    Nothing happens if the thread has just ended.
+    """
     assert TGKILL is not None
     done = ctypes.CDLL(None, use_errno=True).syscall(TGKILL, process, thread, int(number))
-    assert done == 0, os.strerror(ctypes.get_errno())
+    assert done == 0 or ctypes.get_errno() == errno.ESRCH, os.strerror(ctypes.get_errno())
 
 
 def test_a_node_reloads_its_keys_and_stops_whichever_thread_gets_the_signal(
@@ -62,13 +70,16 @@ def test_a_node_reloads_its_keys_and_stops_whichever_thread_gets_the_signal(
         hits.append(thread := others[0])
         before = cluster.log("n1").count("keys_renewed")
         hit(process.pid, thread, signal.SIGHUP)
-        wait_until(
-            lambda before=before: cluster.log("n1").count("keys_renewed") > before,
-            f"keys are read when thread {hits.index(thread)} is hit",
-            SOON_S,
-        )
-    assert len(hits) >= 4  # main, shard, control, cold
-    hit(process.pid, hits[3], signal.SIGTERM)
+
+        def is_settled(thread: int = thread, before: int = before) -> bool:
+            has_ended = thread not in threads(process.pid)  # its pending signal has gone with it
+            return has_ended or cluster.log("n1").count("keys_renewed") > before
+
+        wait_until(is_settled, f"keys are read when thread {hits.index(thread)} is hit", SOON_S)
+
+    lasting = [thread for thread in threads(process.pid) if thread in hits]
+    assert len(lasting) >= 4  # main, shard, control, cold
+    hit(process.pid, lasting[3], signal.SIGTERM)
     assert process.wait(SOON_S) == 0
 
 

@@ -403,7 +403,6 @@ def test_a_large_argument_is_hashed_again_only_after_a_change(
     assert total(table) == 100_001
 
 
-@pytest.mark.slow
 def test_more_functions_than_are_remembered_keep_their_results(tmp_path: Path) -> None:
     memory = TierclusterMemory(tmp_path, verbose=0)
     first = counted(memory)
