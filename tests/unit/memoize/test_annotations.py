@@ -144,6 +144,7 @@ def test_the_annotations_of_a_function_that_a_library_gets_count(project: Projec
     assert schemas == ["{'day': <class 'int'>}", "{'day': <class 'str'>}"]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("header", ["", "from __future__ import annotations"])
 @pytest.mark.parametrize(
     "expression",
@@ -202,6 +203,7 @@ def test_what_an_annotation_names_counts_if_the_annotation_does(
     assert results[0] == results[2] != results[1]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("header", ["", "from __future__ import annotations"])
 @pytest.mark.parametrize("place", ["field", "local_field", "local_parameter"])
 @pytest.mark.parametrize(
@@ -305,6 +307,7 @@ def test_the_other_strings_of_a_local_definition_do_not_count(
         assert (app.f(), app.RUNS) == ("all", runs)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("header", ["", "from __future__ import annotations"])
 @pytest.mark.parametrize(
     "call",

@@ -54,6 +54,7 @@ def load(
     return project.load(PROGRAM, body=body, attachment=attachment, rate=rate, options=options)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("attachment", "read"),
     [

@@ -180,6 +180,7 @@ def after(request: pytest.FixtureRequest, cache: Client, tmp_path: Path) -> Afte
     return define
 
 
+@pytest.mark.slow_after_first
 @in_both_stores
 def test_housekeeping_keeps_the_results(after: After, monkeypatch: Patch) -> None:
     drawn = [after(files)([n]) for n, files in enumerate(({}, *CHORES))]
@@ -191,6 +192,7 @@ def test_housekeeping_keeps_the_results(after: After, monkeypatch: Patch) -> Non
     assert not after({"data.csv": "2"}).explain([0])
 
 
+@pytest.mark.slow_after_first
 @in_both_stores
 @pytest.mark.parametrize("verb", ["clear", "invalidate", "refresh", "switch"])
 def test_deletions_reach_results_from_before_housekeeping(
@@ -228,6 +230,7 @@ def test_a_renamed_copy_leaves_the_results_of_its_template(after: After) -> None
     assert after({}, "template")([1]) == theirs
 
 
+@pytest.mark.slow_after_first
 @in_both_stores
 @pytest.mark.parametrize("verb", ["clear", "invalidate", "command"])
 def test_a_running_process_notices_the_deletions_of_another_checkout(

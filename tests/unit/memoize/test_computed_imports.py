@@ -170,6 +170,7 @@ def test_a_loaded_module_counts_that_a_library_finds_by_a_string(project: Projec
         assert app.f("plugin.apply") == n
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("is_loaded", [False, True])
 @pytest.mark.parametrize("load", ["POINT.load", "functools.cache(POINT.load)"])
 def test_an_entry_point_counts_that_no_string_of_the_call_names(
@@ -571,6 +572,7 @@ def test_a_class_that_a_library_finds_in_a_notebook_gets_a_warning_which_its_adv
     assert len(caplog.messages) == caplog.text.count("finds __main__.Net ") == (not advice)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("name", "file"),
     [("extra", "extra.py"), ("shop.extra", "shop/extra.py"), ("extra", "extra/__init__.py")],

@@ -56,6 +56,7 @@ def test_a_named_file_counts_in_a_directory_of_the_system(
     assert app.f() == app.f.__wrapped__()
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("within", ["", "site-packages"])
 @pytest.mark.parametrize(
     "read",
@@ -289,6 +290,7 @@ class Model:
 """
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("body", "given"),
     [
@@ -607,6 +609,7 @@ def test_an_output_that_only_the_code_names_must_be_unchanged(project: Project, 
     assert app.RUNS == [1, 2, 1, 1]
 
 
+@pytest.mark.slow_after_first
 @EITHER
 @WRITES
 @pytest.mark.parametrize("folder", ["data", "new"])
@@ -724,6 +727,7 @@ def test_a_file_is_an_input_however_far_above_a_path(project: Project) -> None:
 # --- colleagues -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "read",
     [

@@ -39,6 +39,7 @@ def run_in_two_copies(project: Project, body: str) -> list[tuple[object, int]]:
     return outcomes
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "name",
     [

@@ -94,6 +94,7 @@ READERS = {
 }
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("folder", ["data", ".shop"])
 @pytest.mark.parametrize("reader", READERS)
 def test_a_colleague_hits_unless_the_file_in_their_home_differs(
@@ -108,6 +109,7 @@ def test_a_colleague_hits_unless_the_file_in_their_home_differs(
     assert read_as("eve", "2") == (False, "2")
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("body", "data"),
     [

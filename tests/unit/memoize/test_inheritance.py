@@ -48,6 +48,7 @@ INVALIDATIONS: dict[str, Callable[[Client, Any], object]] = {
 }
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("is_inner_a_hit", [False, True])
 @pytest.mark.parametrize("how", INVALIDATIONS)
 def test_an_invalidation_reaches_the_callers_at_any_depth(
@@ -136,6 +137,7 @@ def test_an_invalidation_during_the_callers_run_wins(cache: Client, how: str) ->
     assert cache.get("outer") is None
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(3))
 def test_no_invalidation_is_lost_among_many_calls(cache: Client, seed: int) -> None:
     inner = cached(cache, lambda n: fetch())

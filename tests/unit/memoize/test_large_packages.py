@@ -104,6 +104,7 @@ def test_a_package_with_little_source_is_followed_whatever_it_takes(project: Pro
     assert len(keys) == 1
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "change",
     [
@@ -477,6 +478,7 @@ def test_memoized_helpers_share_one_limit_and_are_still_reported(
     assert "Call h8.cache_clear()" in caplog.text
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("value", "read"),
     [

@@ -117,6 +117,7 @@ def trace_of(cache: Client, function: Any) -> bytes:
     return bytes(runner_of(cache)(api_of(cache).read_entry(read)).metadata.trace)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("app", WAYS.values(), ids=WAYS)
 def test_an_upgrade_is_a_miss_that_keeps_the_old_result(
     project: Project, caplog: Log, monkeypatch: Patch, app: str

@@ -50,6 +50,7 @@ def weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return path
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("is_loaded_before", [False, True])
 @pytest.mark.parametrize("loader", LOADERS)
 def test_no_result_of_an_old_model_is_used(
@@ -168,6 +169,7 @@ OTHER_DICTS = {
 }
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("kind", MEMOS | OTHER_DICTS)
 def test_a_memo_dict_stays_cached_but_no_other_dict_that_grows(project: Project, kind: str) -> None:
     program = """

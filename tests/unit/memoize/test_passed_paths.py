@@ -100,6 +100,7 @@ def load(project: Project, expression: str) -> Any:
     return project.load(APP.format(expression=expression), HUB)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "expression",
     [
@@ -124,6 +125,7 @@ def test_new_data_recomputes_only_the_functions_that_read_it(
     assert app.total(1) == 20
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "events",
     [

@@ -44,6 +44,7 @@ def run(statement: str, app: Any) -> None:
     exec(fill(statement), vars(app))  # noqa: S102
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("definitions", "read", "unread_change", "change"),
     [
@@ -259,6 +260,7 @@ DOUBTS = {
 }
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("doubt", DOUBTS)
 @pytest.mark.usefixtures("lenient")
 def test_in_any_doubt_the_whole_counts(project: Project, doubt: str) -> None:

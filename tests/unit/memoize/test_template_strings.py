@@ -37,6 +37,7 @@ PROGRAM = """
 """
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("constant", "query", "argument"),
     [

@@ -95,6 +95,7 @@ def hits(person: Person, inputs: list[Input], secret: str | None) -> tuple[bool,
     return bool(cached.explain()), cached() == planted
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("secret", [None, SECRET])
 @pytest.mark.parametrize("about", RIGHT_GUESSES)
 def test_a_right_guess_of_a_stranger_misses(person: Person, about: str, secret: str | None) -> None:
@@ -106,6 +107,7 @@ def test_a_stranger_may_ask_about_what_the_call_names(person: Person) -> None:
     assert hits(person, inputs, SECRET) == (True, True)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("read", "argument"),
     [

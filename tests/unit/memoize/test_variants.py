@@ -279,6 +279,7 @@ def f(items):
 """
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("decorator", ["cached", "batched"])
 @pytest.mark.parametrize("order", ["ab", "ba"])
 @pytest.mark.parametrize("event", ["none", "failure", "invalidate", "refresh", "clear"])
