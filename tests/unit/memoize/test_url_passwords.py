@@ -11,7 +11,11 @@ from tiercluster.memoize.inputs.secret_hashes import hash_secret, user_id
 
 from .data_files import defined, home  # noqa: F401 - `home` is a fixture
 
-READS = ["Path('.env').read_text()"]
+READS = [
+    "Path('.env').read_text()",
+    "os.environ['BILLING_URL']",
+    "{name.lower(): value for name, value in os.environ.items()}.get('billing_'.lower() + 'url')",
+]
 
 
 def count_runs(

@@ -436,8 +436,7 @@ class CachedCalls:
         value = yield from self._api.circuit_breaker.guard(self._get_or_compute(call, started_at))
 
         # A hit must repeat two side effects of the run: advancing the global random generators,
-        # and reading the streams in the arguments to their ends. The lookup has listed them in
-        # ``scope``.
+        # and moving the streams in the arguments. The lookup has listed them in ``scope``.
         scope = current_scope.get()
         if scope is not None:
             if scope.generator_states:

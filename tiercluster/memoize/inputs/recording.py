@@ -500,10 +500,18 @@ class Recording:
         """Yield the tokens and passwords that the run has used, from wherever it got them."""
         values = {name: read.value for name, read in list(self._watch.variables.items())}
         values |= self._variables  # These include variables that the code only mentions.
+        settings = self._checker.read_settings() if self._watch.has_iterated_environment else {}
+        values = settings | values
 
         # If the run has set a variable itself, the file from which it got the value is the input.
         for name, value in sorted(values.items()):
-            if value and name not in self._watch.original_values and is_secret(name, value):
+            if not value or name in self._watch.original_values:
+                continue
+
+            # The password in a URL matters if the URL does, which that of a proxy does not.
+            is_input = name in self._variables or name in settings
+            may_matter = is_input or library_variables.may_affect_result(name)
+            if is_secret(name, value) or (may_matter and environment.password_in(value)):
                 yield secret_input(name, value)
 
         for name in self._rules.files_with_secrets():
