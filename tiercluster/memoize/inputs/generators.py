@@ -3,9 +3,9 @@
 A generator is named by its module, such as "numpy.random". Until the program has seeded a
 generator, one draw is as good as another, so all its unseeded states count as one.
 
-A hit can restore the generators of Python, NumPy and PyTorch on the CPU. For the others, such as
-those on a GPU or inside Polars, we can tell only whether they are seeded. A result that is drawn
-from such a generator is stored only if the generator is unseeded, or the function seeds it first.
+A hit can restore the generators of Python, NumPy, Faker and PyTorch on the CPU. For the others,
+such as those on a GPU or inside Polars, we can tell only whether they are seeded. A result from
+such a generator is stored only if the generator is unseeded, or the function seeds it first.
 """
 
 from __future__ import annotations
@@ -143,6 +143,19 @@ def restore(name: str, packed: bytes) -> None:
 @cache
 def _ctypes() -> Any:
     return import_module("ctypes")  # not at the top, since most programs never need it
+
+
+def _snapshot_faker(module: Any) -> Snapshot:
+    """Return the state of the generator that all instances of Faker share."""
+    snapshot = _snapshot_of_python_state(module.random.getstate())
+    has_seed = module.Generator._global_seed not in (None, module.Sentinel)
+    return Snapshot(snapshot.state, snapshot.pack, is_seeded=lambda: has_seed)
+
+
+def _restore_faker(module: Any, packed: bytes) -> None:
+    if not _snapshot_faker(module).is_seeded():
+        module.Generator.seed(0)  # `setstate` alone would not mark the generator as seeded.
+    _restore_python(module.random, packed)
 
 
 def _snapshot_python(random: Any) -> Snapshot:
@@ -294,11 +307,11 @@ def _snapshot_opaque(seeder: str, library: Any) -> Snapshot:
 
 def _is_mentioned(word: str) -> bool:
     loaded_code = (*map(id, list(sys.modules.values())), len(linecache.cache))
-    return _is_in_user_source(word, loaded_code)
+    return is_in_user_source(word, loaded_code)
 
 
 @lru_cache(len(OPAQUE_GENERATORS) + 1)
-def _is_in_user_source(word: str, loaded_code: object) -> bool:
+def is_in_user_source(word: str, loaded_code: object) -> bool:
     """Search the user's modules and notebook cells. Another ``loaded_code`` repeats the search."""
     for module in list(sys.modules.values()):
         file = file_of(globals_in(module))
@@ -321,6 +334,7 @@ _GENERATORS = {
     "random": _Generator(_snapshot_python, _restore_python),
     "numpy.random": _Generator(_snapshot_numpy, _restore_numpy),
     "torch": _Generator(_snapshot_torch, _restore_torch),
+    "faker.generator": _Generator(_snapshot_faker, _restore_faker),
     "torch.cuda": _Generator(_snapshot_gpus),
     "torch.xpu": _Generator(_snapshot_gpus),
     "torch.mps": _Generator(_snapshot_apple_gpu),

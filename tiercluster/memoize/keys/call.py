@@ -67,6 +67,7 @@ class Call:
         has_tensors: Whether the arguments hold PyTorch tensors.
         item_classes: For the shared part of a batch, the classes of the items.
         libraries: What the arguments and the code use of libraries.
+        setting_secrets: The credentials in the settings of those libraries, by name.
         has_client: Whether the arguments hold an API client. Set after the run.
         reachable_code: The code and variables in the key: first the function's, then the parts of
             variables that arguments select, then those of classes and functions in the arguments.
@@ -99,6 +100,7 @@ class Call:
     has_tensors = False
     item_classes: Collection[type] = ()
     libraries: tuple[LibraryUse, ...] = ()
+    setting_secrets: Mapping[str, str] = MappingProxyType({})
     has_client = False
 
     reachable_code: Sequence[Reach] = ()
@@ -134,7 +136,7 @@ class Call:
     @property
     def secrets(self) -> dict[str, str]:
         """The credentials in the variables and arguments that the key leaves out, by name."""
-        secrets: dict[str, str] = {}
+        secrets = dict(self.setting_secrets)
         for hashed_arguments in self.hashed_arguments:
             for _, fingerprint in hashed_arguments:
                 secrets.update(fingerprint.secrets)

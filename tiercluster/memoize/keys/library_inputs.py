@@ -30,6 +30,7 @@ from tiercluster.memoize.reach.docstrings import (
 from tiercluster.memoize.reach.extension_modules import hash_extension_modules
 from tiercluster.memoize.reach.findings import LibraryUse
 from tiercluster.memoize.reach.guards import Guards
+from tiercluster.memoize.reach.library_choices import Secret, Settings
 from tiercluster.memoize.reach.monkey_patches import (
     MonkeyPatch,
     guard_against_new_patches,
@@ -170,6 +171,11 @@ class LibraryInputs:
                 changed_settings |= on_demand_modules.read_changed(code.origin.large_packages)
         if changed_settings:
             digests |= self._hash_settings(changed_settings)
+            call.setting_secrets = {
+                name: secret.value
+                for name, secret in changed_settings.items()
+                if type(secret) is Secret
+            }
         return digests
 
     def _hash_docstrings_and_annotations(self, call: Call) -> dict[Symbol, bytes]:
@@ -219,11 +225,11 @@ class LibraryInputs:
             self._checklists.put(call.libraries, checklist)
         return checklist
 
-    def _hash_settings(self, values: global_settings.Settings) -> dict[Symbol, bytes]:
+    def _hash_settings(self, values: Settings) -> dict[Symbol, bytes]:
         """Hash each setting that is not untracked. Raise `NoKey` if one cannot be hashed."""
         digests = {}
         for name, value in values.items():
-            if self._settings.tracking.is_untracked(name, f"env:{name}"):
+            if type(value) is Secret or self._settings.tracking.is_untracked(name, f"env:{name}"):
                 continue
 
             symbol = Symbol(SymbolKind.SETTING, name)
@@ -302,7 +308,7 @@ def _settings_in_key(call: Call) -> dict[Symbol, bytes]:
     return digests
 
 
-def _read_settings_again(call: Call, checklist: _Checklist) -> global_settings.Settings:
+def _read_settings_again(call: Call, checklist: _Checklist) -> Settings:
     """Return the settings that now differ from their defaults, except the current figure."""
     settings = global_settings.read_changed(checklist.setting_groups)
     for code in call.reachable_code:

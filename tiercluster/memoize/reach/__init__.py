@@ -28,6 +28,7 @@ declarations       `constant`, which exempts a value from those checks
 selections         the part of a variable that ``settings.model`` or ``rates[0]`` reads
 indexed_variables  the same for ``documents[number]``, where the key is an argument
 global_settings    the settings of libraries that can change a result
+library_choices    the readers of those that choose a language, a time zone or a model
 extension_modules  the user's own compiled modules
 identities         which arguments are the very objects that variables hold
 locations          whether the name of the checkout or the working directory matters

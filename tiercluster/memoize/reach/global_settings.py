@@ -11,7 +11,7 @@ import decimal
 import os
 import sys
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -24,7 +24,9 @@ from tiercluster.memoize.hashing.models import torch_mode
 from tiercluster.platforms import machines
 from tiercluster.platforms.paths import os_path
 
-Settings = Mapping[str, Any]  # by the name that ``untracked`` takes
+from . import library_choices
+from .library_choices import Settings
+
 Reader = Callable[[Any], Settings]  # takes the module that has the settings
 
 # Options for display matter only to code that turns values into text. "format" covers f-strings.
@@ -57,6 +59,9 @@ _PLOT_NAMES = frozenset(
 # Code that has one of the first names and none of the second draws into pyplot's current figure.
 _CURRENT_FIGURE_NAMES = frozenset(("savefig", "gcf", "gca"))
 _NEW_FIGURE_NAMES = frozenset(("figure", "Figure", "subplots", "subplot_mosaic"))
+_DIALECT_NAMES = frozenset(("csv", "read_csv", "read_table"))
+# With these, code runs a query on DuckDB's default connection.
+_DUCKDB_NAMES = frozenset(("duckdb.sql", "duckdb.query", "duckdb.execute", "duckdb.from_query"))
 RELEVANT_NAMES: Final = (
     _TEXT_NAMES
     | _LOCAL_TIME_NAMES
@@ -67,6 +72,8 @@ RELEVANT_NAMES: Final = (
     | _PLOT_NAMES
     | _CURRENT_FIGURE_NAMES
     | _NEW_FIGURE_NAMES
+    | _DIALECT_NAMES
+    | _DUCKDB_NAMES
 )
 CURRENT_FIGURE: Final = "matplotlib.figure"  # a run may change this setting, by drawing
 
@@ -476,4 +483,16 @@ _GROUPS = (
     _attribute_group("plotly", "plotly.io._templates", "templates.default", default="plotly"),
     _attribute_group("jax", "jax", "config.jax_enable_x64", default=False),
     SettingGroup("fsspec.implementations.memory", _read_memory_files, "fsspec"),
+    SettingGroup("django.conf", library_choices.read_django, "django"),
+    SettingGroup("dspy", library_choices.read_dspy, "dspy"),
+    SettingGroup("llama_index.core", library_choices.read_llama_index, "llama-index-core"),
+    SettingGroup("dask.config", library_choices.read_dask, "dask", {"dask", "xarray"}),
+    SettingGroup("plotly.express", library_choices.read_plotly_defaults, "plotly", {"plotly"}),
+    SettingGroup("duckdb", library_choices.read_duckdb_macros, "duckdb", _DUCKDB_NAMES),
+    SettingGroup(
+        "csv",
+        library_choices.read_csv_dialects,
+        names=_DIALECT_NAMES,
+        unless_names={"register_dialect"},
+    ),
 )

@@ -124,6 +124,8 @@ def _generators_seeded_by(function_name: str) -> Collection[str]:
     generator = _generator_behind(function_name)
     if generator is not None and _SEEDS_OWN_GENERATOR().fullmatch(function_name):
         return [generator]
+    if function_name.startswith("faker.") and function_name.endswith("Faker.seed"):
+        return ["faker"]
     if _SEEDS_ALL_GENERATORS().fullmatch(function_name):  # such as "lightning.seed_everything"
         return RANDOM_MODULES
     return []

@@ -1,0 +1,153 @@
+"""A language, a model or another choice that the program makes in a library is an input."""
+
+from __future__ import annotations
+
+import csv
+from pathlib import Path
+from typing import Any
+
+import duckdb
+import pytest
+
+from tests.harness.process import python_output
+from tests.harness.projects import Project, fill
+
+PROGRAM = """
+    $imports
+    from caches import RUNS, cache
+
+    @cache.cached
+    def f(x=0):
+        RUNS.append(x)
+        $body
+"""
+DJANGO = """
+    import datetime, sys
+    import django, tiercluster
+    from django.conf import settings
+    from django.utils import timezone, translation
+
+    settings.configure(LANGUAGE_CODE=sys.argv[1])
+    django.setup()
+
+    @tiercluster.local("cache").cached(persist=True)
+    def opening():
+        hour = timezone.localtime(datetime.datetime(2020, 1, 6, 12, tzinfo=datetime.UTC)).hour
+        return f"{translation.gettext('Monday')}-{hour}"
+
+    print(opening())
+    with translation.override("de"):
+        print(opening())
+    with timezone.override("Asia/Tokyo"):
+        print(opening())
+    print(opening.explain().reason)
+"""
+
+
+def load(project: Project, imports: str, body: str) -> Any:
+    return project.load(PROGRAM, imports=imports, body=body)
+
+
+def test_each_language_and_time_zone_of_django_has_its_own_result(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("shop.py").write_text(fill(DJANGO))
+    assert python_output("shop.py", "en-us").split() == ["Monday-6", "Montag-6", "Monday-21", "hit"]
+    assert python_output("shop.py", "fr").split() == ["lundi-6", "Montag-6", "lundi-21", "hit"]
+
+
+def test_a_registered_csv_dialect_is_an_input(project: Project) -> None:
+    app = load(project, "from csv import reader", "return next(reader(['a;b|c'], x))")
+    usual_key = app.f.key_for("excel")
+    try:
+        for delimiter, row in ((";", ["a", "b|c"]), ("|", ["a;b", "c"])):
+            csv.register_dialect("shop", delimiter=delimiter)
+            assert app.f("shop") == row
+    finally:
+        csv.unregister_dialect("shop")
+    assert app.f.key_for("excel") == usual_key
+
+
+def test_a_macro_of_duckdb_is_an_input(project: Project) -> None:
+    app = load(project, "import duckdb", "return duckdb.sql('SELECT gross(1)').fetchall()")
+    try:
+        for rate in (2, 3, 2):
+            duckdb.execute(f"CREATE OR REPLACE MACRO gross(net) AS net * {rate}")
+            assert app.f() == [(rate,)]
+    finally:
+        duckdb.execute("DROP MACRO gross")
+    assert len(app.RUNS) == 2
+
+
+@pytest.mark.slow
+def test_the_model_of_dspy_is_an_input(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LITELLM_LOCAL_MODEL_COST_MAP", "True")
+    dspy = pytest.importorskip("dspy")
+    app = load(project, "import dspy", "return dspy.Predict('q -> answer')(q='Who').answer")
+    for name in ("small", "large", "small"):
+        with dspy.context(lm=dspy.utils.DummyLM({"Who": {"answer": name}})):
+            assert app.f() == name
+    assert len(app.RUNS) == 2
+
+
+@pytest.mark.slow
+def test_the_api_key_of_a_chosen_model_is_a_secret_outside_the_key(project: Project) -> None:
+    dspy = pytest.importorskip("dspy")
+    app = load(project, "import dspy", "return dspy.Predict('q -> answer').demos")
+    keys = set()
+    for api_key in ("sk-first-0123456789abcdef", "sk-other-0123456789abcdef"):
+        with dspy.context(lm=dspy.LM("openai/small", api_key=api_key)):
+            app.f()
+            keys.add(app.f.key_for())
+    assert (len(keys), len(app.RUNS)) == (1, 2)
+
+
+@pytest.mark.slow
+def test_the_model_of_llama_index_is_an_input(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    core = pytest.importorskip("llama_index.core")
+    body = """
+        index = VectorStoreIndex.from_documents([Document(text="tea")])
+        return len(index.vector_store.data.embedding_dict.popitem()[1])
+    """
+    app = load(project, "from llama_index.core import Document, VectorStoreIndex", body)
+    for width in (8, 16, 8):
+        monkeypatch.setattr(core.Settings, "_embed_model", core.MockEmbedding(embed_dim=width))
+        assert app.f() == width
+    assert len(app.RUNS) == 2  # The defaults that the first run has filled in change nothing.
+
+
+@pytest.mark.slow
+def test_a_hit_repeats_the_draws_of_a_seeded_faker(project: Project) -> None:
+    faker = pytest.importorskip("faker")
+    app = load(project, "from faker import Faker", "return Faker().name()")
+    for seed in (1, 2, 1):
+        faker.Faker.seed(seed)
+        expected = [faker.Faker().name(), faker.Faker().name()]
+        faker.Faker.seed(seed)
+        assert [app.f(), faker.Faker().name()] == expected
+    assert len(app.RUNS) == 2
+
+
+@pytest.mark.slow
+def test_the_configuration_of_dask_is_an_input_but_not_its_scheduler(project: Project) -> None:
+    dask = pytest.importorskip("dask")
+    app = load(project, "import dask.array", "return dask.array.ones(10**8).npartitions")
+    usual = app.f()
+    with dask.config.set(scheduler="sync"):
+        assert app.f.explain()
+    with dask.config.set({"array.chunk-size": "1MiB"}):
+        assert app.f() > usual
+
+
+@pytest.mark.slow
+def test_the_defaults_of_plotly_are_inputs(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    express = pytest.importorskip("plotly.express")
+    app = load(project, "import plotly.express as px", "return px.line(y=[1]).layout.width")
+    assert app.f() is None
+    monkeypatch.setattr(express.defaults, "width", 300)
+    assert app.f() == 300

@@ -1,0 +1,255 @@
+"""Reads what a program has chosen in a library: a language, a time zone or a model.
+
+These are readers for the table in `global_settings`. Each takes a loaded module of its library, and
+returns the choices that differ from the defaults, for the calling thread or task.
+"""
+
+from __future__ import annotations
+
+import linecache
+import os
+import sys
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from enum import Enum
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+from tiercluster.memoize.code.origins import is_user_code
+from tiercluster.memoize.hashing.secrets import is_secret
+from tiercluster.memoize.inputs.generators import is_in_user_source
+
+Settings = Mapping[str, Any]  # by the name that ``untracked`` takes
+
+_DJANGO_FORMATS = ("USE_I18N", "USE_TZ", "USE_THOUSAND_SEPARATOR")
+_MODEL_MODULES = ("dspy.", "llama_index.")
+# These attributes of a model say how it is called and observed, or record its past calls.
+_MODEL_BOOKKEEPING = frozenset(
+    (
+        *("history", "callbacks", "callback_manager", "rate_limiter", "cache", "num_retries"),
+        *("max_retries", "timeout", "num_workers", "embed_batch_size", "show_progress_bar"),
+    )
+)
+# The classes that LlamaIndex creates on first use if the program has chosen nothing.
+_LLAMA_INDEX_DEFAULTS = {
+    "llm": "OpenAI",
+    "embed_model": "OpenAIEmbedding",
+    "node_parser": "SentenceSplitter",
+}
+# These sections of Dask's configuration say where and how fast it computes.
+_DASK_OPERATIONS = frozenset(
+    (
+        *("scheduler", "distributed", "pool", "num_workers", "multiprocessing", "admin", "logging"),
+        *("temporary-directory", "temporary_directory", "annotations", "visualization"),
+        *("jobqueue", "kubernetes", "gateway", "coiled", "labextension", "cloudprovider"),
+    )
+)
+_CSV_FIELDS = (
+    *("delimiter", "doublequote", "escapechar", "lineterminator", "quotechar", "quoting"),
+    *("skipinitialspace", "strict"),
+)
+_MACROS_QUERY = """
+    SELECT schema_name, function_name, parameters, macro_definition FROM duckdb_functions()
+    WHERE NOT internal AND macro_definition IS NOT NULL ORDER BY ALL
+"""
+
+
+class Secret(NamedTuple):
+    """A setting that is a credential. It stays out of the key, as a client's credentials do."""
+
+    value: str
+
+
+# --- Django ---------------------------------------------------------------------------------------
+
+
+def read_django(conf: Any) -> Settings:
+    """Return the active language and time zone, and the settings that switch them on and off."""
+    settings = conf.settings
+    defaults = conf.global_settings
+    if not (settings.configured or os.environ.get(conf.ENVIRONMENT_VARIABLE)):
+        return {}
+    try:
+        language = settings.LANGUAGE_CODE
+    except Exception:  # noqa: BLE001 - from the user's settings; the function will get it too
+        return {}
+    zone = settings.TIME_ZONE
+
+    # Nothing can have been activated in a module that is not loaded.
+    translation: Any = sys.modules.get("django.utils.translation.trans_real")
+    if hasattr(translation, "get_language"):
+        language = translation.get_language()
+    timezone: Any = sys.modules.get("django.utils.timezone")
+    if hasattr(timezone, "get_current_timezone_name") and zone is not None:
+        zone = timezone.get_current_timezone_name()
+
+    values = {"LANGUAGE_CODE": language, "TIME_ZONE": zone}
+    values |= {name: getattr(settings, name) for name in _DJANGO_FORMATS}
+    return {
+        f"django.{name}": value
+        for name, value in values.items()
+        if value != getattr(defaults, name)
+    }
+
+
+# --- language models ------------------------------------------------------------------------------
+
+
+def read_dspy(module: Any) -> Settings:
+    """Return the model, the adapter and the retriever of `dspy.configure` or `dspy.context`."""
+    changed: dict[str, Any] = {}
+    for name in ("lm", "adapter", "rm"):
+        choice = module.settings.get(name)
+        if choice is not None:
+            changed[f"dspy.{name}"] = _describe(choice, f"dspy.{name}", secrets=changed)
+    return changed
+
+
+def read_llama_index(core: Any) -> Settings:
+    """Return the models, the splitter and the tokenizer in LlamaIndex's ``Settings``."""
+    chosen = {name.lstrip("_"): value for name, value in vars(core.Settings).items()}
+    changed: dict[str, Any] = {}
+    for name, choice in chosen.items():
+        if name in _MODEL_BOOKKEEPING or choice is None:
+            continue
+        description = _describe(choice, f"llama_index.{name}", secrets=changed)
+        if description not in _describe_llama_index_defaults(name, chosen):
+            changed[f"llama_index.{name}"] = description
+
+    # A tokenizer is mostly the method ``encode`` of a large object that has a name.
+    tokenizer = core.global_tokenizer
+    owner = getattr(getattr(tokenizer, "func", tokenizer), "__self__", None)
+    tokenizer = getattr(owner, "name_or_path", None) or getattr(owner, "name", None) or tokenizer
+    if tokenizer not in (None, "cl100k_base"):
+        changed["llama_index.tokenizer"] = tokenizer
+    return changed
+
+
+def _describe_llama_index_defaults(name: str, chosen: Mapping[str, Any]) -> Iterator[Any]:
+    """Describe what LlamaIndex may itself have put into a setting, when that was first read."""
+    cls: Any = type(chosen[name])
+    if name == "transformations":
+        yield _describe([chosen["node_parser"]], name, secrets={})
+    elif cls.__name__ == _LLAMA_INDEX_DEFAULTS.get(name):
+        yield _describe_new(cls)
+    elif name.endswith("prompt_helper"):
+        yield _describe_new(cls)
+        if chosen["llm"] is not None:
+            yield _describe(cls.from_llm_metadata(chosen["llm"].metadata), name, secrets={})
+
+
+@lru_cache(16)
+def _describe_new(cls: type) -> Any:
+    with suppress(Exception):  # The library cannot have created its default either.
+        return _describe(cls(), cls.__name__, secrets={})
+    return None
+
+
+def _describe(value: Any, name: str, secrets: dict[str, Any], outer: Collection[int] = ()) -> Any:
+    """Reduce a model to its class and its options, and move its credentials to ``secrets``.
+
+    The private attributes of a library's model hold its connections and weights, and are left out.
+    """
+    cls: type = type(value)
+    if cls is str and is_secret(name.rpartition(".")[2], value):
+        secrets[name] = Secret(value)
+        return None
+    if id(value) in outer:
+        return None
+    outer = (*outer, id(value))
+
+    if cls in (list, tuple):
+        return [_describe(item, name, secrets, outer) for item in value]
+    if cls is dict:
+        return {
+            key: _describe(item, f"{name}.{key}", secrets, outer) for key, item in value.items()
+        }
+    is_model = any(str(base.__module__).startswith(_MODEL_MODULES) for base in cls.__mro__)
+    if not is_model or issubclass(cls, Enum):
+        return value
+
+    attributes = getattr(value, "__dict__", {}) | (getattr(value, "__pydantic_private__", {}) or {})
+    options = {
+        option: item
+        for option, item in attributes.items()
+        if option not in _MODEL_BOOKKEEPING and not _is_internal(option, item, cls)
+    }
+    return [cls.__module__, cls.__qualname__, _describe(options, name, secrets, outer)]
+
+
+def _is_internal(name: str, value: Any, owner: type) -> bool:
+    is_users_option = is_user_code(owner) and type(value) in (str, int, float)
+    return name.startswith("_") and name != "_engine_spec" and not is_users_option  # see `dspy.LM`
+
+
+# --- tables and plots -----------------------------------------------------------------------------
+
+
+def read_dask(config: Any) -> Settings:
+    defaults = _dask_defaults(config, len(config.defaults))
+    return {
+        f"dask.{name}": value
+        for section, values in config.config.items()
+        if section not in _DASK_OPERATIONS
+        for name, value in _find_differences(section, values, defaults.get(section))
+    }
+
+
+@lru_cache(1)
+def _dask_defaults(config: Any, count: int) -> Any:
+    """Merge the defaults. Dask's extensions add theirs on import, which changes the ``count``."""
+    return config.merge(*config.defaults)
+
+
+def _find_differences(name: str, value: Any, default: Any) -> Iterator[tuple[str, Any]]:
+    if value == default:
+        return
+    if not isinstance(value, dict):
+        yield name, value
+        return
+    for key, item in value.items():
+        default_item = default.get(key) if isinstance(default, dict) else None
+        yield from _find_differences(f"{name}.{key}", item, default_item)
+
+
+def read_plotly_defaults(express: Any) -> Settings:
+    initial = type(express.defaults)()
+    values = {name: getattr(express.defaults, name) for name in initial.__slots__}
+    return {
+        f"plotly.defaults.{name}": value
+        for name, value in values.items()
+        if value != getattr(initial, name)
+    }
+
+
+def read_csv_dialects(csv: Any) -> Settings:
+    built_in = {"excel": csv.excel, "excel-tab": csv.excel_tab, "unix": csv.unix_dialect}
+    changed = {}
+    for name in csv.list_dialects():
+        fields = _fields_of_dialect(csv.get_dialect(name))
+        if name not in built_in or fields != _fields_of_dialect(built_in[name]):
+            changed[f"csv.dialect.{name}"] = fields
+    return changed
+
+
+def _fields_of_dialect(dialect: Any) -> list[Any]:
+    return [getattr(dialect, field, False) for field in _CSV_FIELDS]
+
+
+def read_duckdb_macros(duckdb: Any) -> Settings:
+    """Return the macros of the connection that `duckdb.sql` uses."""
+    # The query takes over 20 ms, so only a program that can have a macro pays for it.
+    if not _may_define_macros(loaded_code=(len(sys.modules), len(linecache.cache))):
+        return {}
+    try:
+        with duckdb.default_connection().cursor() as cursor:  # which leaves a pending result alone
+            macros = cursor.execute(_MACROS_QUERY).fetchall()
+    except duckdb.Error:
+        return {}
+    return {"duckdb.macros": macros} if macros else {}
+
+
+@lru_cache(1)
+def _may_define_macros(loaded_code: object) -> bool:
+    words = ("MACRO ", "macro ", "FUNCTION ", "create function", '.sql"', ".sql'")
+    return any(is_in_user_source(word, loaded_code) for word in words)
