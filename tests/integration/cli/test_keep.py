@@ -54,6 +54,8 @@ class Shop:
 
     def write(self, name: str, message: str, options: str = "", ending: str = GUARDED) -> None:
         (self.path / name).parent.mkdir(exist_ok=True)
+        if "/" in name:
+            (self.path / name).with_name("__init__.py").touch()
         (self.path / name).write_text(fill(STEPS, message=message, options=options, ending=ending))
 
     def python(self, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -95,6 +97,9 @@ def shop(tmp_path: Path) -> Shop:
         ("steps.py", "steps.py", "steps.py"),
         ("steps.py", "-m steps", "steps"),
         ("app/steps.py", "-m app.steps", "app"),
+        ("app/steps.py", "-m app.steps", "app/"),
+        ("app/steps.py", "-m app.steps", "app/steps.py"),
+        ("app/__main__.py", "-m app", "app/__main__.py"),
     ],
 )
 def test_one_pasted_command_keeps_a_whole_commit(
@@ -135,7 +140,16 @@ def test_a_change_is_shown_kept_and_undone_on_a_cluster(shop: Shop, served: Serv
     assert "kept across the change steps.lengths:" in shop.cli("functions").stdout
 
     shop.paste(confirmation)
-    assert shop.computed("-m", "steps") == ["clean"]
+    assert shop.computed("-m", "steps") == ["clean", "lengths"]
+
+
+@pytest.mark.slow
+def test_a_function_that_has_been_renamed_is_mentioned(shop: Shop) -> None:
+    shop.write("steps.py", "old")
+    shop.computed("-m", "steps")
+    module = shop.path / "steps.py"
+    module.write_text(module.read_text().replace("lengths", "sizes"))
+    assert "Cannot judge steps.lengths: it has been used" in shop.cli("outdated", "steps").stdout
 
 
 @pytest.mark.slow

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from tests.harness.memory_node import Memory
+from tests.harness.memory_node import Going, Memory
 from tests.harness.projects import Project
 from tests.harness.seeds import seeds
-from tiercluster import Client, cached_refresh, export_archive, import_archive
+from tiercluster import Client, cached_refresh, export_archive, import_archive, local
 from tiercluster.client.setup import runner_of
 from tiercluster.errors import Refused, UnknownRef
 from tiercluster.memoize.calls import changes, history
@@ -203,6 +203,108 @@ def test_an_argument_that_equals_a_new_default_stays_tracked(project: Project) -
     assert app.f(mode="b") == "b"
 
 
+SETTINGS = """
+    from caches import cache
+    from config import $name
+
+    class Model:
+        @cache.cached
+        def method(self):
+            return self.rate(), $revision
+
+        def rate(self):
+            return $name["rate"]
+
+    @cache.cached
+    def f():
+        return $name["rate"], $revision
+"""
+
+
+@pytest.mark.parametrize("name", ["f", "Model().method"])
+def test_a_value_that_is_set_at_run_time_is_no_part_of_a_change(
+    project: Project, name: str
+) -> None:
+    def load(revision: int, default: int = 1, rate: int | None = None) -> Any:
+        others = {"config.py": f"DEFAULT = {default}\nCONFIG = {{'rate': DEFAULT}}"}
+        app = project.load(SETTINGS, others, name="CONFIG", revision=revision)
+        if rate is not None:
+            app.CONFIG["rate"] = rate
+        return eval(name, vars(app))  # noqa: S307
+
+    assert [load(1, rate=rate)() for rate in (10, 20)] == [(10, 1), (20, 1)]
+    assert [type(verdict) for verdict in verdicts(load(1))] == [Unjudged]
+    assert load(1).explain().keep_command is None
+
+    assert len(keep(load(2))) == 2
+    assert [load(2, rate=rate)() for rate in (10, 20, None)] == [(10, 1), (20, 1), (1, 2)]
+
+    keep(load(2, default=3))
+    assert load(2, default=3)() == (3, 2)
+
+
+def test_an_edit_of_a_constant_in_another_module_can_be_kept(project: Project) -> None:
+    def load(default: int) -> Any:
+        others = {"config.py": f"DEFAULT = {default}\nCONFIG = {{'rate': DEFAULT}}"}
+        return project.load(SETTINGS, others, name="CONFIG", revision=1).f
+
+    load(1)()
+    keep(load(2))
+    assert load(2)() == (1, 1)
+
+
+def defined_in_notebook(body: str) -> Any:
+    namespace = {"__name__": "__main__"}
+    exec(f"def f(x): return {body}", namespace)  # noqa: S102
+    return namespace["f"]
+
+
+def test_calls_that_miss_together_all_find_their_kept_results() -> None:
+    def calls_at(memory: Memory, revision: int) -> CachedCalls:
+        return CachedCalls(memory.api, defined_in_notebook(str(revision)), Caching())
+
+    memory = Memory()
+    for x in range(2):
+        memory.run(calls_at(memory, 1).call((x,), {}))
+    (verdict,) = memory.run(calls_at(memory, 2).find_outdated(counts=False))
+    memory.run(kept.keep(verdict.catalog, verdict.change))
+
+    calls = calls_at(memory, 2)
+    slower = Going(memory, calls.call((0,), {}))
+    slower.step()
+    assert memory.run(calls.call((1,), {})) == 1
+    while not slower.is_done:
+        slower.step()
+    assert memory.api.lookups.hits == 2
+
+
+def test_a_pickle_of_an_upgraded_library_cannot_be_kept(project: Project, tmp_path: Path) -> None:
+    def load(version: int, cache: Client) -> Any:
+        files = {
+            "scoring.py": "class Model: pass",
+            f"scoring-{version}.dist-info/RECORD": "scoring.py,,\n",
+        }
+        app = project.load("import scoring\ndef fit(): return scoring.Model()", files)
+        return cache.cached(app.fit)
+
+    with local(tmp_path / "cache") as cache:
+        load(1, cache)()
+        (verdict,) = outdated(load(2, cache))
+    assert "hold objects of scoring" in str(changes.why_not_keepable(verdict.change))
+
+
+def test_every_change_in_a_chain_is_named(project: Project, cache: Client) -> None:
+    at(project, 1).f(0)
+    names = []
+    for revision in (2, 3):
+        app = at(project, revision)
+        names += [f"app.f:{verdict.change.id}" for verdict in keep(app.f)]
+        app.f(0)
+        end_process(cache)
+    assert app.f.explain(0).detail.endswith(", ".join(names))
+    assert [stats.kept_across for stats in cache.functions()] == [tuple(names)]
+
+
 def test_new_results_belong_to_the_new_code_and_come_first(project: Project) -> None:
     at(project, 1).f(1)
     at(project, 1).f(2)
@@ -341,7 +443,7 @@ def test_explanations_and_listings_name_the_kept_change(kept_app: Any, cache: Cl
 
     kept_app.f(1)
     results = [(each.is_current, each.kept_across) for each in kept_app.f.results()]
-    assert results == [(True, None), (True, name)]
+    assert results == [(True, ()), (True, (name,))]
     (stats,) = [each for each in cache.functions() if each.name == "app.f"]
     assert (stats.kept_across, stats.earlier_bytes) == ((name,), 0)
     assert name in repr(cache.functions())
@@ -456,15 +558,16 @@ def test_a_cheap_change_is_not_announced(project: Project, caplog: Log) -> None:
 @pytest.mark.usefixtures("all_is_costly")
 def test_an_edited_global_is_announced_but_a_sweep_is_not(project: Project, caplog: Log) -> None:
     definition = "def f(): return RATE\nRATE = $rate"
-    for rates in ([1, 2, 3], [4, 5]):
-        app = project.load(DEFINING, definition=definition, rate=0)
-        for app.RATE in rates:
-            app.f()
-    assert not caplog.messages
-
-    project.load(DEFINING, definition=definition, rate=6).f()
+    for rate in (0, 1):
+        project.load(DEFINING, definition=definition, rate=rate).f()
     (warning,) = caplog.messages
     assert "global app.RATE" in warning
+
+    for rates in ([2, 3, 4], [5, 6]):
+        app = project.load(DEFINING, definition=definition, rate=1)
+        for app.RATE in rates:
+            app.f()
+    assert caplog.messages == [warning]
 
 
 def test_explain_gives_a_command_that_a_running_process_follows_at_once(project: Project) -> None:
@@ -486,9 +589,7 @@ def requests_of(memory: Memory, procedure: Any) -> int:
 
 def test_keeping_and_hitting_take_the_same_requests_at_any_size() -> None:
     def calls_at(memory: Memory, revision: int, *, is_batched: bool) -> CachedCalls:
-        def f(xs: list[int]) -> list[int]:
-            return [revision for _ in xs]
-
+        f = defined_in_notebook(f"[{revision} for _ in x]")
         if is_batched:
             return BatchedCalls(memory.api, f, Caching(batching=Batching(1000, False, (), ())))
         return CachedCalls(memory.api, f, Caching())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
@@ -94,6 +95,7 @@ def outdated(
                 unjudged.append((_function_name(verdict.catalog), verdict.reason))
             elif verdict.loss is not None and verdict.loss.cost_s >= min_cost:
                 found.append(verdict)
+    unjudged += user_code.find_undefined(modules)
 
     sources = [f"--from={module}" for module in modules] + _given_cache_flags(ctx, namespace)
 
@@ -210,11 +212,16 @@ def keep(
                 function.run(kept.keep(function.catalog, change))
 
             if not as_json:
-                undo_command = keep_command(function.catalog.api, ["--undo", name], environment)
-                outcome = (
-                    "Its results are no longer kept." if undo else f"Kept. To undo: {undo_command}"
-                )
-                _print_change(function.catalog, change, [outcome])
+                _print_change(function.catalog, change, ["No longer kept." if undo else "Kept."])
+
+        # A caller's results are kept by a change of its own, so undo all of them together.
+        if not (undo or as_json):
+            names_by_command = defaultdict[str, list[str]](list)
+            for name in wanted:
+                api = changes[name][0].catalog.api
+                names_by_command[keep_command(api, ["--undo"], environment)].append(name)
+            for command, undone in names_by_command.items():
+                click.echo(f"To undo this, run:\n  {command} {shlex.join(undone)}")
     if as_json:
         print_json({"undone" if undo else "kept": list(wanted)})
 

@@ -7,6 +7,7 @@ import gc
 import inspect
 import os
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, redirect_stdout
 from importlib import import_module
@@ -16,18 +17,31 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
 
+from tiercluster import Client
 from tiercluster.calls import scans
 from tiercluster.cli.exit_codes import Code, Stop
 from tiercluster.client.functions import AsyncCachedFunction, CachedFunction
 from tiercluster.client.runners import Runner
-from tiercluster.client.setup import api_of
+from tiercluster.client.setup import api_of, runner_of
 from tiercluster.errors import NotCached
 from tiercluster.memoize import switches
+from tiercluster.memoize.calls.cached_calls import CachedCalls
+from tiercluster.memoize.catalog.listings import Listing
+from tiercluster.memoize.catalog.pruning import UNUSED_S
+from tiercluster.memoize.catalog.reports import without_hash
+from tiercluster.memoize.catalog.revisions import read_history_and_kept
 from tiercluster.memoize.keys.function_keys import prefix_in_script
 from tiercluster.operations.steps import Procedure
 from tiercluster.values.classes import SCRIPTS
 
 _DECORATOR_NAMES = (b"cached", b"batched")
+_UNDEFINED = (
+    "it has been used lately, but was not found. If you have renamed or moved it, its results will "
+    "be computed again. If it is in a script, pass the script's path. A function that is decorated "
+    "inside another cannot be found"
+)
+
+_found: list[Any] = []  # keeps the functions of finished scripts alive
 
 
 class Loaded(NamedTuple):
@@ -54,16 +68,16 @@ def load(targets: Sequence[str]) -> Iterator[Loaded]:
     os.environ[switches.VARIABLE] = switches.ONLY
     sys.path.insert(0, os.getcwd())
     known_ids = {id(function._runner) for function in _cached_functions()}
-    seen = []  # keeps the ids valid
 
     def take_new_functions() -> list[Any]:
         new = {id(each._runner): each for each in _cached_functions()}
         functions = [each for runner_id, each in new.items() if runner_id not in known_ids]
         known_ids.update(new)
-        seen.extend(functions)
+        _found.extend(functions)
         return sorted(functions, key=lambda function: function._runner.calls.caveats.function)
 
     scripts = []
+    modules = []
     interruptions: dict[str, str] = {}
     for target in targets:
         if target.endswith(".ipynb"):
@@ -72,17 +86,19 @@ def load(targets: Sequence[str]) -> Iterator[Loaded]:
                 f"{target} is a notebook, which cannot be imported. In the notebook, run "
                 "print(function.explain(...).keep_command)",
             )
-        if target.endswith(".py"):
+        module = _module_named_by(target)
+        if module is None:
             scripts.append(target)
         else:
-            _import_with_submodules(target, interruptions)
+            modules.append(module)
+            _import_with_submodules(module, interruptions)
     functions = take_new_functions()
 
     # A file has other keys if it is run as a script. Examine it that way too, if it has been.
     for function in functions:
         module = str(getattr(function, "__module__", ""))
         path = getattr(sys.modules.get(module), "__file__", None)
-        is_target = any(f"{module}.".startswith(f"{target}.") for target in targets)
+        is_target = _is_within(module, modules)
         if path and is_target and path not in scripts and _has_results_as_script(function, path):
             scripts.append(path)
             interruptions.pop(module, None)
@@ -94,6 +110,71 @@ def load(targets: Sequence[str]) -> Iterator[Loaded]:
             with _running(os.path.relpath(path), interruptions):
                 SourceFileLoader(script.__name__, path).exec_module(script)
             yield Loaded([function._runner for function in take_new_functions()], interruptions)
+
+
+def find_undefined(targets: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """After `load`, yield the targets' functions that have recent results but were not found.
+
+    Each comes with the reason why it cannot be judged.
+    """
+    # A file may have been used as a module or as a script, whichever way it was named here.
+    modules = [_module_named_by(target) or Path(target).stem for target in targets]
+    files = {Path(target).name for target in targets if target.endswith(".py")}
+    for module in modules:
+        is_package = hasattr(sys.modules.get(module), "__path__")
+        files.add("__main__.py" if is_package else f"{module.rpartition('.')[2]}.py")
+
+    calls = [function._runner.calls for function in _cached_functions()]
+    defined = {
+        without_hash(each.catalog.result_prefix[:-1])
+        for each in calls
+        if isinstance(each, CachedCalls)
+    }
+    clients = [each for each in gc.get_objects() if type(each) is Client]
+    clients_by_cache = {
+        (api_of(each).store.location, api_of(each).space.name): each for each in clients
+    }
+
+    for client in clients_by_cache.values():
+        for function in runner_of(client)(Listing(api_of(client)).names()):
+            name = without_hash(function.name)
+            dotted_name, _, script = name.partition("@")
+            is_target = script in files if script else _is_within(dotted_name, modules)
+            if name in defined or not is_target:
+                continue
+
+            history, _kept = runner_of(client)(read_history_and_kept(function.catalog.keys))
+            if any(each.used_at > time.time() - UNUSED_S for each in history.entry.revisions):
+                yield name, _UNDEFINED
+
+
+def _is_within(name: str, modules: Sequence[str]) -> bool:
+    return any(f"{name}.".startswith(f"{module}.") for module in modules)
+
+
+def _module_named_by(target: str) -> str | None:
+    """Return the module that a target stands for; None if the target is a script.
+
+    A path names a module if it is in a package. The package's parent is then added to `sys.path`.
+    """
+    path = Path(target).absolute()
+    is_path = target.endswith((".py", "/", os.sep)) or (os.sep in target and path.is_dir())
+    if not is_path:
+        return target
+    if path.name == "__main__.py":
+        return None
+
+    parts = [path.stem]
+    root = path.parent
+    while (root / "__init__.py").is_file():
+        parts.insert(0, root.name)
+        root = root.parent
+    if len(parts) == 1 and not path.is_dir():
+        return None
+
+    # A file in a package may still be run by its path, and then imports its neighbours by name.
+    sys.path += [str(each) for each in (root, path.parent) if str(each) not in sys.path]
+    return ".".join(parts).removesuffix(".__init__")
 
 
 def run(function: Runner, procedure: Procedure[Any]) -> Any:
@@ -168,6 +249,8 @@ def _as_main_module(path: str) -> Iterator[ModuleType]:
 
     script = ModuleType("__mp_main__")
     script.__file__ = path
+    if Path(path).name == "__main__.py":  # for the relative imports of ``python -m package``
+        script.__package__ = _module_named_by(os.path.dirname(path) + os.sep)
     replaced: dict[str, ModuleType] = {
         name: sys.modules[name] for name in SCRIPTS if name in sys.modules
     }

@@ -37,6 +37,7 @@ from tiercluster.memoize import switches
 from tiercluster.memoize.bugs import call_user_code, ignoring_bugs, with_bug_fallback
 from tiercluster.memoize.catalog.catalog import REWRITE_INTERVAL_S
 from tiercluster.memoize.catalog.hits import Hits
+from tiercluster.memoize.catalog.kept import KeptChanges
 from tiercluster.memoize.catalog.records import SAMPLE_ROWS, is_sampled
 from tiercluster.memoize.catalog.reports import Explanation
 from tiercluster.memoize.caveats import Caveat, Caveats
@@ -923,12 +924,13 @@ class BatchedCalls(CachedCalls):
         self, batch: Batch, keys: _BatchKeys, distinct_calls: list[Call], started_at: float
     ) -> Procedure[_Lookup]:
         """Read the cached rows of a call's items, and log how many have hit and missed."""
+        tried = self._trust.kept_changes
         cached_rows = yield from self._read_rows(distinct_calls, started_at)
         lookup = _Lookup(keys.shared_call, keys.item_calls, cached_rows)
 
         has_misses = len(cached_rows) < len(distinct_calls)
         if has_misses:
-            yield from self._try_deriving_key(self._add_rows_of_earlier_keys(batch, lookup))
+            yield from self._try_deriving_key(self._add_rows_of_earlier_keys(batch, lookup, tried))
 
             missed = [call for call in distinct_calls if call.key not in cached_rows]
             if missed:
@@ -950,9 +952,11 @@ class BatchedCalls(CachedCalls):
             first_miss = next(missing_calls, None)
         yield from self._log.batch(hit_count, miss_count, first_miss)
 
-    def _add_rows_of_earlier_keys(self, batch: Batch, lookup: _Lookup) -> Procedure[None]:
+    def _add_rows_of_earlier_keys(
+        self, batch: Batch, lookup: _Lookup, tried: KeptChanges
+    ) -> Procedure[None]:
         """Add to ``lookup`` the rows from before a kept change, or a renaming of the project."""
-        for function in (yield from self._find_earlier_functions()):
+        for function in (yield from self._find_earlier_functions(tried)):
             started_at = monotonic()
             missing = lookup.index_by_missing_key()
             if not missing:

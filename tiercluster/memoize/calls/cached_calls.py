@@ -44,7 +44,7 @@ from tiercluster.memoize.bugs import (
 from tiercluster.memoize.catalog.call_tags import CallTags
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.catalog.hits import Hits
-from tiercluster.memoize.catalog.kept import tag_of_kept_results
+from tiercluster.memoize.catalog.kept import KeptChanges, tag_of_kept_results
 from tiercluster.memoize.catalog.pruning import Pruning
 from tiercluster.memoize.catalog.reports import (
     RESULT_HEADINGS,
@@ -489,7 +489,8 @@ class CachedCalls:
         deadline = first_read_deadline(api)
 
         # After a kept change, one request asks for the call's own key and for its kept keys.
-        if self._trust.kept_changes.changes:
+        kept = self._trust.kept_changes
+        if kept.changes:
             stored = yield from self._read_own_or_kept(call, started_at)
             if stored is not None:
                 return stored.value
@@ -509,7 +510,7 @@ class CachedCalls:
         cached: Any = yield from api.errors.or_recompute(read, self._variants.on_unreadable_result)
 
         if cached is None:
-            handle_miss = self._handle_miss(call, claim, started_at, deadline)
+            handle_miss = self._handle_miss(call, claim, kept, started_at, deadline)
             return (yield from claims.withdraw_on_error([claim], handle_miss))
 
         # The option ``stale=60`` keeps a result for 60 extra seconds. A call during those seconds
@@ -611,9 +612,12 @@ class CachedCalls:
     # --- a miss -----------------------------------------------------------------------------------
 
     def _handle_miss(
-        self, call: Call, claim: Claim, started_at: float, deadline: float
+        self, call: Call, claim: Claim, tried: KeptChanges, started_at: float, deadline: float
     ) -> Procedure[Any]:
-        """After a miss, try each other key that the result may have. If all miss, compute it."""
+        """After a miss, try each other key that the result may have. If all miss, compute it.
+
+        The call has ``tried`` the keys of some kept changes already.
+        """
         # If the function imports modules in its body, its result's key includes their code.
         call_with_imports = yield from self._find_key_with_lazy_imports(call)
         if call_with_imports is not None:
@@ -635,7 +639,7 @@ class CachedCalls:
 
         # The result may be from before a kept change, or from before the project was renamed.
         if not claim.has_failed:
-            for function in (yield from self._find_earlier_functions()):
+            for function in (yield from self._find_earlier_functions(tried)):
                 read = function._derive_and_read(call, started_at, is_own_call=function is self)
                 stored = yield from self._try_deriving_key(read)
                 if stored is not None:
@@ -1126,16 +1130,16 @@ class CachedCalls:
 
     # --- earlier keys: kept changes (see `history`) and former names (see `former_names`) --------
 
-    def _find_earlier_functions(self) -> Procedure[list[Self]]:
+    def _find_earlier_functions(self, tried: KeptChanges) -> Procedure[list[Self]]:
         """After a miss, return this function under each name that may have a result left to try.
 
-        The list begins with the present name if a change was kept since the call began. This also
-        registers a script's present name.
+        The list begins with the present name if the call has not ``tried`` all kept changes. This
+        also registers a script's present name.
         """
         if self._history is None:
             return []
 
-        has_new_keys = yield from self._history.read_after_miss()
+        has_new_keys = yield from self._history.read_after_miss(tried)
         functions = [self] if has_new_keys or self._may_import_kept_code() else []
         if not self._stale_s:  # a result under a former name would never be renewed
             functions += self._as_previously_named(

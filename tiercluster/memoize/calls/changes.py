@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Final, NamedTuple
 
 from tiercluster.memoize.catalog.catalog import Catalog, shorten_digests
@@ -38,13 +38,15 @@ class Present(NamedTuple):
         revision: Its code, without any versions or times.
         symbols: The short hashes of its own code and globals.
         read_version: Returns a dependency's version; None if that makes no difference.
+        has_other_choices: Tells whether a revision has had other values chosen at run time.
         used_codes: The codes with which this process has called the function before.
     """
 
     revision: Revision
     symbols: Digests
     read_version: Callable[[Dependency], str | None]
-    used_codes: Container[Code] = ()
+    has_other_choices: Callable[[Revision], bool]
+    used_codes: Container[Code]
 
 
 class Comparison(NamedTuple):
@@ -52,7 +54,7 @@ class Comparison(NamedTuple):
 
     Attributes:
         first_used_at: The Unix time at which the present code was first used, if it has been.
-        is_in_sweep: Whether this process has just used the same code with other values.
+        is_in_sweep: Whether this process has itself used the same code with other values.
     """
 
     changes: list[Change]
@@ -81,10 +83,13 @@ def compare(
     first_used_at = min((revision.first_used_at for revision in own), default=None)
 
     # A revision that has appeared after ours is a colleague's branch, or an edit that was undone.
+    # One with other values from a command line or a caller is like a call with other arguments.
     earlier = [
         revision
         for revision in upgrades_by_revision
-        if revision not in own and (first_used_at is None or revision.first_used_at < first_used_at)
+        if revision not in own
+        and (first_used_at is None or revision.first_used_at < first_used_at)
+        and not present.has_other_choices(revision)
     ]
 
     # Name what differs in each. Of two that are equally near, the one used last stays first.
@@ -102,9 +107,17 @@ def compare(
     nearer = list(own)
     for revision in earlier:
         change = change_by_revision[revision]
-        if _is_variation(revision, change, upgrades_by_revision, present):
-            is_in_sweep |= revision.code in present.used_codes
-            continue
+        if not change.upgrades:
+            # Nothing was edited if only a callback differs, or what the arguments have selected.
+            is_same_source = (
+                revision.source is not None and revision.source == present.revision.source
+            )
+            has_edited_value = any(value.label in change.labels for value in revision.values)
+            if (is_same_source and not has_edited_value) or not change.labels:
+                continue
+            is_in_sweep |= revision.code in present.used_codes and all(
+                map(is_global, change.labels)
+            )
 
         is_kept = any(
             path.issuperset(change.upgrades) for path in kept.ancestors_of(code).get(change.old, ())
@@ -151,26 +164,6 @@ def _differing_labels(old_digests: Digests, new_digests: Digests) -> list[str]:
 
 def _distance(change: Change) -> int:
     return len(change.labels) + len(change.upgrades)
-
-
-def _is_variation(
-    revision: Revision, change: Change, comparable: Iterable[Revision], present: Present
-) -> bool:
-    """Return whether a program has varied a value or a callback, without any edit."""
-    if change.upgrades:
-        return False
-    if not change.labels:  # as if an argument has selected a variable that is then hashed whole
-        return True
-
-    source = present.revision.source
-    is_same_source = source is not None and revision.source == source
-    if not all(is_global(label) for label in change.labels):
-        return is_same_source
-    if revision.code in present.used_codes:
-        return True
-
-    # One other value may come from an edited settings file, but several are a sweep.
-    return is_same_source and sum(other.source == source for other in comparable) > 1
 
 
 def is_global(label: str) -> bool:

@@ -32,7 +32,7 @@ from tiercluster.memoize.catalog.reports import (
 from tiercluster.memoize.catalog.stored import peek_stored_results
 from tiercluster.memoize.catalog.versions import python_release_of
 from tiercluster.memoize.code.origins import readable_paths
-from tiercluster.memoize.inputs.traces import unpack_trace
+from tiercluster.memoize.inputs.traces import Trace, unpack_trace
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.dependencies import predates
 from tiercluster.memoize.keys.errors import listed
@@ -64,13 +64,13 @@ class Hit(NamedTuple):
     Attributes:
         is_from_network: Whether the result has used the network, and has no expiry.
         trace: The packed list of its inputs.
-        kept_across: Names the change across which the result is kept, if any.
+        kept_across: Names the changes across which the result is kept.
     """
 
     key: Key
     is_from_network: bool
     trace: bytes
-    kept_across: str | None
+    kept_across: list[str]
 
 
 class Explainer:
@@ -185,20 +185,30 @@ class Explainer:
                 self._let_real_calls_find(call, encoded_key)
                 is_from_network = _keeps_network_answer(entry.metadata)
                 trace = entry.metadata.trace
-                kept_across = self._name_kept_change(call, trace)
+                kept_across = self._name_kept_changes(call, trace)
                 return Hit(self._api.space.text(encoded_key), is_from_network, trace, kept_across)
         return None
 
-    def _name_kept_change(self, call: Call, packed_trace: bytes) -> str | None:
-        """Name the first change after a usable result was stored, if there has been any."""
-        trace = unpack_trace(packed_trace) if packed_trace else None
-        for change in self._trust.kept_changes.changes:
-            if change.old.version != call.version:
-                continue
-            is_edit = call.kept_key is not None and change.old == call.kept_key.earlier
-            if is_edit or (trace is not None and predates(trace, change.upgrades)):
-                return name_of_change(self.catalog, change)
-        return None
+    def _name_kept_changes(self, call: Call, packed_trace: bytes) -> list[str]:
+        """Name the changes that lie between a usable result and the present code and libraries."""
+        kept = self._trust.kept_changes
+        trace = (unpack_trace(packed_trace) if packed_trace else None) or Trace()
+        changes = kept.find_after(call.version)
+
+        # Leave out the changes that lead on from the present code, or to a colleague's branch.
+        if call.kept_key is None:
+            changes = [change for change in changes if change.new.version == call.version]
+        else:
+            ancestors = kept.ancestors_of(call.kept_key.present)
+            changes = [change for change in changes if change.new in ancestors]
+
+        is_before_upgrades = any(predates(trace, change.upgrades) for change in changes)
+        return [
+            name_of_change(self.catalog, change)
+            for change in changes
+            if (change.upgrades and is_before_upgrades)
+            or (call.kept_key and change.old != change.new)
+        ]
 
     def _let_real_calls_find(self, call: Call, encoded_key: bytes) -> None:
         """Make sure that a real call reads the key under which `explain` has found its result.
@@ -212,9 +222,9 @@ class Explainer:
     def explain_hits(self, hits: Sequence[Hit], detail: str) -> Explanation:
         """Explain a call that would hit, and say if its result is kept, or is a server's answer."""
         details = [detail] if detail else []
-        kept_changes = sorted({hit.kept_across for hit in hits if hit.kept_across})
+        kept_changes = dict.fromkeys(name for hit in hits for name in hit.kept_across)
         if kept_changes:
-            details.append(f"{KEPT_NOTE} {listed(kept_changes)}")
+            details.append(f"{KEPT_NOTE} {', '.join(kept_changes)}")
         if any(hit.is_from_network for hit in hits):
             details.append(NETWORK_NOTE)
         return self.explanation("hit", "; ".join(details))

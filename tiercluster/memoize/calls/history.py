@@ -47,6 +47,7 @@ from tiercluster.memoize.catalog.revisions import (
     update,
 )
 from tiercluster.memoize.caveats import Caveat
+from tiercluster.memoize.code.assignments import Assignments
 from tiercluster.memoize.inputs.traces import unpack_trace
 from tiercluster.memoize.keys.call import Call, KeptKey
 from tiercluster.memoize.keys.default_keys import DefaultKeys
@@ -124,9 +125,9 @@ class FunctionHistory:
     def read(self) -> Procedure[None]:
         """Read the function's history and its kept changes."""
         self._stored, kept = yield from read_history_and_kept(self._catalog.keys)
-        self._read_at = monotonic()
         if kept.changes != self.kept.changes:
             self._trust.kept_changes = KeptChanges(kept.changes)
+        self._read_at = monotonic()  # last, since other threads then rely on this read
 
     def read_if_older(self, max_age_s: float) -> Procedure[None]:
         """Like `read`, unless that was done recently. If it fails, no change counts as kept."""
@@ -138,9 +139,8 @@ class FunctionHistory:
             self._trust.kept_changes = KeptChanges()
             self._read_at = -inf
 
-    def read_after_miss(self) -> Procedure[bool]:
-        """Look for changes that were kept since the last read, and return whether there are any."""
-        known = self.kept
+    def read_after_miss(self, known: KeptChanges) -> Procedure[bool]:
+        """Return whether there are other kept changes than a call has ``known`` when it began."""
         yield from self.read_if_older(0.0 if self._expects_keep else RECHECK_S)
         return bool(self.kept) and self.kept is not known
 
@@ -226,8 +226,17 @@ class FunctionHistory:
 
         def add_revisions(history: History) -> History:
             updated = history
-            for revision in revisions:
-                updated = updated.with_revision(revision)
+            for use, revision in zip(uses, revisions, strict=True):
+                # Reading the values parses files, so a rerun takes them from the history.
+                known_values = (
+                    known.values
+                    for known in history.revisions
+                    if known.agrees_with(revision) and known.source == revision.source
+                )
+                values = next(known_values, None)
+                if values is None:
+                    values = use.description.read_values()
+                updated = updated.with_revision(replace(revision, values=values))
             return history if _differs_only_in_recent_times(history, updated) else updated
 
         yield from self._update_history(add_revisions)
@@ -263,10 +272,16 @@ class FunctionHistory:
         else:
             version_reader = version_reader_for(call, description.source_files or (), checker)
 
+        assignments = Assignments()
+
+        def has_other_choices(revision: Revision) -> bool:
+            return bool(description.find_chosen_values(revision, self.revisions, assignments))
+
         present = Present(
             revision=description.with_source(),
             symbols=shorten_digests(self._scheme.symbols(call)),
             read_version=cache(version_reader),
+            has_other_choices=has_other_choices,
             used_codes=[each.code for each in self.revisions if self._used_codes.get(each.code)],
         )
         comparison = yield from changes.compare(self._catalog, self._history, self.kept, present)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -13,6 +14,7 @@ from tiercluster.memoize.catalog.entries import code_version_in
 from tiercluster.memoize.catalog.losses import Loss
 from tiercluster.memoize.catalog.revisions import Change, PassedCode, Revision
 from tiercluster.memoize.catalog.versions import PYTHON
+from tiercluster.memoize.code.assignments import Assignments
 from tiercluster.memoize.code.origins import globals_in, module_name
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.errors import NoKey, listed
@@ -65,13 +67,28 @@ def judge(history: FunctionHistory, catalog: Catalog, *, counts: bool) -> Proced
     # An import cannot be taken back, so begin with the calls that have imported least.
     verdicts: dict[object, Verdict] = {}
     judged = set()
+    assignments = Assignments()
     for revision in sorted(revisions, key=lambda each: len(each.user_modules)):
         try:
-            call = _repeat_call(history, revision)
+            call = _repeat_call(history, revision, values={})
+
+            # A run may set a global that an import does not, so assume that it will do so again.
+            chosen = history.keys.describe(call).find_chosen_values(
+                revision, revisions, assignments
+            )
+            if chosen:
+                call = _repeat_call(history, revision, values=chosen)
         except SerializationError as error:
             reason = error.brief if isinstance(error, NoKey) else str(error)
             verdicts[reason] = Unjudged(catalog, reason)
             continue
+
+        if chosen and revision is revisions[0]:
+            reason = (
+                f"the {listed(list(chosen))} had another value when the function last ran, and is "
+                "assumed to get that value again"
+            )
+            verdicts[reason] = Unjudged(catalog, reason)
 
         present = history.keys.describe(call).with_source()
         if present.code in judged:
@@ -121,7 +138,7 @@ def _judge_without_history(catalog: Catalog) -> Procedure[list[Verdict]]:
     return [Unjudged(catalog, reason)]
 
 
-def _repeat_call(history: FunctionHistory, revision: Revision) -> Call:
+def _repeat_call(history: FunctionHistory, revision: Revision, values: Mapping[str, bytes]) -> Call:
     """Return a call with the present form of the code that a revision's calls have used.
 
     Raises:
@@ -137,7 +154,7 @@ def _repeat_call(history: FunctionHistory, revision: Revision) -> Call:
     tried = set[str]()
     while True:
         modules = frozenset(revision.argument_modules)
-        call = history.keys.call_without_arguments(passed_code, item_code, modules)
+        call = history.keys.call_without_arguments(passed_code, item_code, modules, values)
         to_import = call.modules_to_import.intersection(revision.user_modules) - tried
         if not to_import:
             return call

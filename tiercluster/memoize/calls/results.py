@@ -31,7 +31,7 @@ from tiercluster.memoize.catalog.records import Record
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.inputs.input_checks import double_inputs
 from tiercluster.memoize.inputs.result_paths import contains_path
-from tiercluster.memoize.inputs.traces import Input, repack_with_ttl, unpack_trace
+from tiercluster.memoize.inputs.traces import Input, Trace, repack_with_ttl, unpack_trace
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.errors import ChangedArgument, HasHiddenInputs, NoKey
 from tiercluster.memoize.keys.function_keys import FunctionKeys
@@ -663,6 +663,8 @@ class CacheFill:
         trace = result.metadata.trace
 
         # A hit also needs the libraries whose objects were pickled, and the same mocks in place.
+        if pickle_inputs:
+            self._context.trust.dependencies.add(Trace(inputs=pickle_inputs))
         extra_inputs = (*pickle_inputs, *self._extra_inputs)
         if extra_inputs:
             trace = input_checker.add_inputs(trace, extra_inputs)

@@ -80,14 +80,22 @@ class KeptChanges:
             kept_versions |= found
             reached |= found
 
-    def find_from(self, version: str, stored_at: float = 0.0) -> Change | None:
-        """Return the first change across which a result of this version and time is kept."""
-        for change in self.changes:
-            # An upgrade leaves the version as it is, so only the time tells old results from new.
-            is_new_result = change.new.version == version and stored_at > (change.kept_at or 0)
-            if change.old.version == version and not is_new_result:
-                return change
-        return None
+    def find_after(self, version: str, stored_at: float = 0.0) -> list[Change]:
+        """Return the changes across which a result of this version and time is kept."""
+        reached = {version}
+        found: list[Change] = []
+        for _ in self.changes:  # A change may have been kept before the one that leads to it.
+            found = [change for change in self.changes if change.old.version in reached]
+            if reached.issuperset(change.new.version for change in found):
+                break
+            reached.update(change.new.version for change in found)
+
+        # An upgrade leaves the version as it is, so only the time tells old results from new.
+        return [
+            change
+            for change in found
+            if change.new.version != version or stored_at < (change.kept_at or 0)
+        ]
 
 
 def _combine(earlier: Collection[Upgrade], later: frozenset[Upgrade]) -> frozenset[Upgrade] | None:

@@ -270,12 +270,12 @@ class ListedFunction:
             kept = yield from read_kept_changes(self.catalog)
         usable_versions = self.current_versions | kept.versions_kept_for(self.current_versions)
         earlier_versions = self._bytes_by_version.keys() - usable_versions
-        kept_across = [
+        stored_versions = sorted(self._bytes_by_version.keys() & usable_versions)
+        kept_across = dict.fromkeys(
             name_of_change(self.catalog, change)
-            for change in kept.changes
-            if change.old.version in usable_versions
-            and change.old.version in self._bytes_by_version
-        ]
+            for version in stored_versions
+            for change in kept.find_after(version)
+        )
 
         return FunctionStats(
             namespace=self.namespace,

@@ -90,7 +90,7 @@ class CachedResult:
         used_network_without_ttl: True if the function has talked to a server, and the result never
             expires. A change on that server then goes unnoticed.
         compressed_bytes: Its size in a cluster that keeps it compressed; otherwise None.
-        kept_across: Names the change across which `tiercluster keep` has kept it; otherwise None.
+        kept_across: Names the changes across which `tiercluster keep` has kept it.
     """
 
     key: str
@@ -101,7 +101,7 @@ class CachedResult:
     is_current: bool
     used_network_without_ttl: bool = False
     compressed_bytes: int | None = None
-    kept_across: str | None = None
+    kept_across: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,7 +165,7 @@ def _format_result(result: CachedResult) -> tuple[str, ...]:
 
     code = "current" if result.is_current else "earlier"
     if result.kept_across:
-        code = escape_unprintable(f"{KEPT_NOTE} {result.kept_across}")
+        code = escape_unprintable(f"{KEPT_NOTE} {', '.join(result.kept_across)}")
     return (
         arguments,
         _format_sizes(result),

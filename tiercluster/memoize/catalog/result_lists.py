@@ -50,9 +50,10 @@ def list_results(
     results = []
     for stored in sorted(stored_records, key=lambda stored: stored.record.stored_at, reverse=True):
         result = _describe_for_user(stored, current | kept_versions)
-        change = kept.find_from(stored.record.version, stored.record.stored_at)
-        if change is not None and result.is_current:
-            result = replace(result, kept_across=name_of_change(catalog, change))
+        if kept and result.is_current:
+            changes = kept.find_after(stored.record.version, stored.record.stored_at)
+            names = tuple(name_of_change(catalog, change) for change in changes)
+            result = replace(result, kept_across=names)
         results.append(result)
     return results
 

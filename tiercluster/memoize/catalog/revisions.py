@@ -94,10 +94,20 @@ class PassedCode:
 
 
 @dataclass(frozen=True, slots=True)
+class Value:
+    """The hash of a global's value, and a hash of the code that assigns and reads the global."""
+
+    label: str
+    digest: bytes
+    origin: bytes
+
+
+@dataclass(frozen=True, slots=True)
 class Revision:
     """A function's code and the versions of its dependencies, as some process has used them.
 
     Attributes:
+        values: The globals and class attributes that the code reads, if a file defines them.
         passed_code: The user's code in the arguments. Calls that differ in this, such as those of
             one method on two classes, have separate revisions.
         argument_modules: The libraries' modules that define the objects in the arguments.
@@ -108,6 +118,7 @@ class Revision:
 
     code: Code
     versions: tuple[tuple[Dependency, str], ...]
+    values: tuple[Value, ...]
     passed_code: tuple[PassedCode, ...]
     argument_modules: tuple[str, ...]
     user_modules: tuple[str, ...]

@@ -3,6 +3,7 @@
 bytecode       what a code object does, and which variables it uses; start here
 instructions   its instructions, in a form that is alike in all versions of Python
 variable_uses  what it does with one variable
+assignments    the statements that give a global its value
 strings        its strings and f-strings
 digests        its hash
 forwarding     whether a decorator's wrapper shifts the arguments

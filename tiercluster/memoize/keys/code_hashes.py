@@ -89,9 +89,9 @@ class CodeHasher:
         settings.reload_parameters()
         self._indexed_variables = None
 
-        return CodeVersion(code, self._version_for(code))
+        return CodeVersion(code, self.version_for(code))
 
-    def _version_for(self, code: Reach) -> str:
+    def version_for(self, code: Reach) -> str:
         """Combine the hashes of the function's code and the decorator's options into a version."""
         parts: list[object] = [code.digest, self._settings.option_digests]
         if IS_WINDOWS:  # the same code gives other results there, as with `open` and `os.path`

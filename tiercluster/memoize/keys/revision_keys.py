@@ -4,22 +4,28 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from dataclasses import replace
 from inspect import Parameter
-from types import ModuleType
+from itertools import islice
+from types import FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 
 from tiercluster.common.recent import Recent
-from tiercluster.memoize.catalog.revisions import Code, Hashes, PassedCode, Revision
+from tiercluster.memoize.catalog.revisions import Code, Hashes, PassedCode, Revision, Value
+from tiercluster.memoize.code.assignments import Assignments
+from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.libraries import read_or_empty
 from tiercluster.memoize.code.origins import file_of, globals_in, module_name
 from tiercluster.memoize.reach.findings import LibraryUse
 from tiercluster.memoize.reach.imports import split_at_loaded_module
 from tiercluster.memoize.reach.indexed_variables import symbols_of_items
+from tiercluster.memoize.reach.reach import Reach
+from tiercluster.memoize.reach.selections import format_chain
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.values.classes import module_of
 
@@ -31,18 +37,73 @@ from .key_settings import TAGS_LABEL
 from .library_inputs import DOCUMENTATION
 
 MAX_REMEMBERED_CODES: Final = 64
+MAX_VALUES: Final = 200  # in a revision; any other global that differs counts as edited
 NO_DEFAULT: Final = b""
+
+_CODE_TYPES = (FunctionType, ModuleType, type)
+
+
+class Variable(NamedTuple):
+    """A global or a class attribute that a call's code reads.
+
+    Attributes:
+        name: The global that holds the value, or the class.
+        lookups: What the code reads of the value, such as ``.model``, which its hash depends on.
+    """
+
+    digest: bytes
+    namespace: Mapping[str, Any]
+    name: str
+    lookups: list[str]
+
+    def hash_origin(self, assignments: Assignments) -> bytes:
+        return digest_of([assignments.hash_origin(self.namespace, self.name), self.lookups])[:8]
 
 
 class Description(NamedTuple):
-    """A call's revision without its versions and its ``source``, which take file reads.
+    """A call's revision without its versions, values and ``source``, which take file reads.
 
     Attributes:
         source_files: The files of the call's code; None if some code has no file.
+        variables: By label.
     """
 
     revision: Revision
     source_files: list[str] | None
+    variables: Mapping[str, Variable]
+
+    def read_values(self) -> tuple[Value, ...]:
+        """Return the revision's ``values``. This parses files."""
+        assignments = Assignments()
+        return tuple(
+            Value(label, variable.digest, variable.hash_origin(assignments))
+            for label, variable in self.variables.items()
+        )
+
+    def find_chosen_values(
+        self, earlier: Revision, history: Sequence[Revision], assignments: Assignments
+    ) -> dict[str, bytes]:
+        """Return the values that differed in an earlier revision because its run has chosen them.
+
+        That is so if nobody has edited the global since, or if the global has had several values
+        without an edit. Such a value may come from a command line, for example.
+        """
+        chosen = {}
+        for value in earlier.values:
+            variable = self.variables.get(value.label)
+            if variable is None or variable.digest == value.digest:
+                continue
+
+            # Look for a value that differs from either side, although it has the same origin.
+            present = Value(value.label, variable.digest, variable.hash_origin(assignments))
+            if any(
+                (other.label, other.origin) == (side.label, side.origin) and other != side
+                for revision in history
+                for other in revision.values
+                for side in (value, present)
+            ):
+                chosen[value.label] = value.digest
+        return chosen
 
     def with_source(self) -> Revision:
         """Return the revision with the hash of its files."""
@@ -156,6 +217,7 @@ class RevisionKeys:
         revision = Revision(
             code=self.code_of(call),
             versions=(),
+            values=(),
             passed_code=tuple(passed_code),
             argument_modules=tuple(sorted(call.modules)),
             user_modules=tuple(sorted(file_by_module)),
@@ -163,7 +225,9 @@ class RevisionKeys:
             first_used_at=now,
             used_at=now,
         )
-        return Description(revision, None if None in file_by_module.values() else files)
+        source_files = None if None in file_by_module.values() else files
+        namespace_by_module = {module_name(namespace): namespace for namespace in namespaces}
+        return Description(revision, source_files, _find_variables(call, namespace_by_module))
 
     def with_earlier_code(self, call: Call, kept_key: KeptKey) -> Call:
         """Return a copy of a call with the key that it would have had with the earlier code."""
@@ -200,6 +264,7 @@ class RevisionKeys:
         passed_code: Mapping[Symbol, Any],
         item_code: Mapping[Symbol, Any],
         argument_modules: frozenset[str],
+        values: Mapping[str, bytes],
     ) -> Call:
         """Return a call that has the code of a real one, for `code_of`. This may read files.
 
@@ -207,16 +272,27 @@ class RevisionKeys:
             passed_code: The user's classes and functions that the real call's arguments hold.
             item_code: Those that an item of its batch holds.
             argument_modules: The libraries' modules that define the objects in its arguments.
+            values: The hashes to assume for some globals instead of their present ones, by label.
 
         Raises:
             SerializationError: The code cannot be hashed.
         """
         scheme = self._scheme
         call = Call(args=(), kwargs={})
-        function_code, call.version = scheme.code.current_version()
+        function_code = scheme.code.current_version().reach
         scheme.code.check_fully_hashed(function_code)
 
-        call.reachable_code, inputs = scheme.code.hash_definitions(passed_code, [function_code], {})
+        # Analyze the code in the arguments first, so that its globals can be replaced as well.
+        analyses: dict[int, Reach] = {}
+        all_code, _ = scheme.code.hash_definitions(passed_code, [function_code], analyses)
+        scheme.code.hash_definitions(item_code, all_code, analyses)
+        analyses = {key: _with_values(code, values) for key, code in analyses.items()}
+        function_code = _with_values(function_code, values)
+
+        call.version = scheme.code.version_for(function_code)
+        call.reachable_code, inputs = scheme.code.hash_definitions(
+            passed_code, [function_code], analyses
+        )
         call.passed_code = passed_code
         call.modules = argument_modules
         call.libraries = (LibraryUse(argument_modules, classes=frozenset()),)
@@ -229,10 +305,54 @@ class RevisionKeys:
         item = copy(call)
         item.shared_call = call
         item.libraries = ()
-        inputs = scheme.hash_item_code(item, call, item_code, cache={})
+        inputs = scheme.hash_item_code(item, call, item_code, analyses)
         first_in_item = item.reachable_code[len(call.reachable_code)]
         item.item_key = ItemKey(first_in_item.digest, inputs, item_code)
         return item
+
+
+def _with_values(code: Reach, values: Mapping[str, bytes]) -> Reach:
+    """Return a reach as it would be if some of its variables had other hashes."""
+    if values.keys().isdisjoint(code.digests_by_label):
+        return code
+
+    other = copy(code)
+    other.digests_by_symbol = {
+        symbol: values.get(symbol, digest) for symbol, digest in code.digests_by_symbol.items()
+    }
+    other.digests_by_label = {
+        label: values.get(label, digest) for label, digest in code.digests_by_label.items()
+    }
+    other.digest = digest_of(sorted(other.digests_by_label.items()))
+    return other
+
+
+def _find_variables(call: Call, namespaces: Mapping[str, Mapping[str, Any]]) -> dict[str, Variable]:
+    """Find the data that a call's code reads in those of these modules that have a file."""
+    lookups_by_name = defaultdict[str, set[str]](set)
+    for code in call.reachable_code:
+        for function in code.definitions.functions:
+            for use in analyze(function.__code__).uses:
+                if use.is_global:
+                    for name in (use.name, *use.attribute_path):
+                        lookups_by_name[name].add(format_chain(use.lookup_chain))
+
+    variables = {}
+    for code in call.reachable_code:
+        for symbol, digest in code.digests_by_symbol.items():
+            # A label such as "global shop.RATE" or "attribute shop.Order.RATE" names the module.
+            owner, _, name = symbol.name.rpartition(".")
+            if symbol.kind is SymbolKind.ATTRIBUTE:
+                owner, _, name = owner.rpartition(".")
+            elif symbol.kind is not SymbolKind.GLOBAL:
+                continue
+
+            namespace = namespaces.get(owner, {})
+            is_code = symbol.kind is SymbolKind.GLOBAL and type(namespace.get(name)) in _CODE_TYPES
+            if name.isidentifier() and file_of(namespace) and not is_code:
+                lookups = sorted(lookups_by_name[name])
+                variables[str(symbol)] = Variable(digest, namespace, name, lookups)
+    return dict(islice(variables.items(), MAX_VALUES))
 
 
 def _name_passed(symbol: Symbol, definition: Any, *, is_in_item: bool) -> PassedCode:
