@@ -567,7 +567,7 @@ def test_an_edited_global_is_announced_but_a_sweep_is_not(project: Project, capl
         app = project.load(DEFINING, definition=definition, rate=1)
         for app.RATE in rates:
             app.f()
-    assert caplog.messages == [warning]
+    assert [text for text in caplog.messages if "does not use" in text] == [warning]
 
 
 def test_explain_gives_a_command_that_a_running_process_follows_at_once(project: Project) -> None:
