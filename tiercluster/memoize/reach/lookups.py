@@ -3,6 +3,7 @@
 Such a lookup is *plain*: we can repeat it without running any code, and its result reveals nothing
 about the container's other contents. Any class qualifies that leaves the lookup to Python. So does
 a library's class whose ``__getattr__`` or ``__getitem__`` begins with ``return self.table[key]``.
+The one exception is a field of a lazy settings object, which only its library can fetch.
 """
 
 from __future__ import annotations
@@ -62,6 +63,8 @@ def find_plain_lookup(value: Any, selector: Selector) -> PlainLookup | None:
     if cls in (dict, OrderedDict):
         is_key = selector.lookup is not Lookup.ATTRIBUTE
         return PlainLookup(dict.get, is_plain_if_missing=True) if is_key else None
+    if selector.lookup is Lookup.ATTRIBUTE and _is_field_of_lazy_settings(cls, selector.key):
+        return PlainLookup(_get_setting, is_plain_if_missing=True)
     if not _is_plain_class(cls):
         return None
 
@@ -88,6 +91,24 @@ def _find_attribute_lookup(value: Any, name: str) -> PlainLookup | None:
     if is_class_member:
         return None
     return _find_forwarded_lookup(cls, Lookup.ATTRIBUTE)
+
+
+def _is_field_of_lazy_settings(cls: type, name: str) -> bool:
+    """Return whether an attribute is a setting that a library's proxy fetches, as Django's does.
+
+    Such a proxy cannot be hashed, so we let the library make the lookup, and hash what it returns.
+    """
+    is_field = name.isupper() or (cls.__name__.endswith("Settings") and not name.startswith("_"))
+    return is_field and is_proxy(cls) and not any(name in vars(base) for base in cls.__mro__)
+
+
+def _get_setting(settings: Any, name: str, default: Any) -> Any:
+    try:
+        return getattr(settings, name)
+    except AttributeError:
+        return default
+    except Exception:  # noqa: BLE001 - from the user's settings; the function will get it too
+        return settings  # which cannot be hashed, so the function runs without the cache
 
 
 def is_library_object(cls: type) -> bool:
