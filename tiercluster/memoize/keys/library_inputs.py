@@ -37,6 +37,7 @@ from tiercluster.memoize.reach.monkey_patches import (
     monkey_patches_in,
 )
 from tiercluster.memoize.reach.reach import Reach, fingerprint
+from tiercluster.memoize.reach.text_conversions import may_format_table
 from tiercluster.memoize.reach.tracking import Tracking
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 
@@ -77,7 +78,10 @@ class _Checklist:
         third_party = {package for package in packages if is_library(package)}
 
         # What to hash besides patches: settings, environment variables, compiled code, docstrings.
-        self.setting_groups = global_settings.groups_for(third_party, self._names)
+        groups = global_settings.groups_for(third_party, self._names)
+        self.display_groups = list(filter(global_settings.is_for_display, groups))
+        self.setting_groups = [group for group in groups if group not in self.display_groups]
+        self.has_text_method = global_settings.has_text_method(self._names)
         self.variables = KeyVariables(third_party) if third_party else None
         self.extension_digests = _hash_tracked_extensions(modules, tracking)
         self.has_docstring_reader = any(map(may_read_docstrings, packages))
@@ -165,7 +169,7 @@ class LibraryInputs:
 
         # Hash the libraries' settings that differ from their defaults. If one of the user's own
         # packages is too large to analyze, its globals are treated as settings too.
-        changed_settings = global_settings.read_changed(checklist.setting_groups)
+        changed_settings = _read_library_settings(call, checklist)
         for code in call.reachable_code:
             if code.origin.large_packages:
                 changed_settings |= on_demand_modules.read_changed(code.origin.large_packages)
@@ -308,9 +312,38 @@ def _settings_in_key(call: Call) -> dict[Symbol, bytes]:
     return digests
 
 
+def _read_library_settings(call: Call, checklist: _Checklist) -> dict[str, Any]:
+    """Return the settings of libraries that differ from their defaults, and may affect a call."""
+    settings = global_settings.read_changed(checklist.setting_groups)
+    if checklist.display_groups:
+        display_options = global_settings.read_changed(checklist.display_groups)
+        if display_options and (checklist.has_text_method or _may_format_table(call)):
+            settings |= display_options
+    return settings
+
+
+def _may_format_table(call: Call) -> bool:
+    """Return whether any function of a call may turn a table or an array into text."""
+    if any(code.origin.large_packages for code in call.reachable_code):
+        return True  # We have not seen all of the functions.
+
+    # We know the cached function's parameters, unless a decorator or a recursion passes others.
+    root = call.reachable_code[0].origin.root
+    is_recursive = any(getattr(root, "__name__", "") in use.names for use in call.libraries)
+    arguments = {each.name: each.value for each in reversed(call.arguments) if each.is_matched}
+    if is_recursive or hasattr(root, "__wrapped__"):
+        arguments = {}
+
+    return any(
+        may_format_table(function, arguments if function is root else {})
+        for code in call.reachable_code
+        for function in code.definitions.functions
+    )
+
+
 def _read_settings_again(call: Call, checklist: _Checklist) -> Settings:
     """Return the settings that now differ from their defaults, except the current figure."""
-    settings = global_settings.read_changed(checklist.setting_groups)
+    settings = _read_library_settings(call, checklist)
     for code in call.reachable_code:
         settings |= on_demand_modules.read_changed(code.origin.large_packages)
     settings.pop(global_settings.CURRENT_FIGURE, None)

@@ -40,6 +40,7 @@ uses               whether code reads a variable or changes it
 members            which members of a class are part of the key
 trackers           methods that only do bookkeeping, such as those of a rate limiter
 lazy_loads         variables that are loaded on first use
+text_conversions   whether code may turn a table into text
 random_draws       draws from the global random generators
 string_references  the globals that SQL queries and formulas refer to
 monkey_patches     the user's monkey patches in the classes of libraries

@@ -183,6 +183,15 @@ def _may_use_library_of(group: SettingGroup, libraries: Collection[str]) -> bool
     return package in libraries or any(may_use(library, group.library) for library in libraries)
 
 
+def is_for_display(group: SettingGroup) -> bool:
+    return group.names is _TEXT_NAMES
+
+
+def has_text_method(names: AbstractSet[str]) -> bool:
+    """Return whether code names a way to make text that `text_conversions` does not examine."""
+    return not _TEXT_NAMES.isdisjoint(names - {"str", "format"})
+
+
 def read_changed(groups: Collection[SettingGroup]) -> dict[str, Any]:
     """Return the settings in these groups that differ from their defaults."""
     changed: dict[str, Any] = {}
