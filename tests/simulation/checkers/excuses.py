@@ -380,6 +380,10 @@ class Excuses:
         else:
             self._stopped.discard(node.name)
 
+    def closed(self, node: SimNode, unsaved: int) -> None:
+        """Record that a stop could not save so many entries, which memory has then let go."""
+        self._note_spills(node, self._spills.get(node.name, 0) + unsaved)
+
     def process_ended(self, node: SimNode) -> None:
         self._sick_tiers.pop(node.name, None)
         self._spills.pop(node.name, None)

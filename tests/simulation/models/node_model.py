@@ -357,6 +357,7 @@ class SimNode:
     def shard_says(self, report: ShardReport) -> None:
         if isinstance(report, StoreClosed):
             self.missed_changes = report.missed_changes
+            self._checkers.excuses.closed(self, report.lost)
         self._to_control.append(report)
         if not may_wait(report):
             self._wake_control()

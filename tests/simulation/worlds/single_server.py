@@ -109,7 +109,8 @@ class SingleServer:
 
     def _fail(self) -> None:
         disk = self._node.disk
-        self._may_lack_index |= self._node.is_up and not internals.has_slots(self._node)
+        has_index = internals.has_slots(self._node) and not internals.is_loading(self._node)
+        self._may_lack_index |= self._node.is_up and not has_index
         disk.plan = self._random.choice(FAULTS)
         disk.is_mounted = disk.plan is not None
         self._loop.note(self._node.name, f"has a disk that is sick: {disk.plan or 'not mounted'}")
