@@ -103,8 +103,8 @@ def test_a_world_with_crashes_that_once_failed_passes(kind: str, seed: int) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [94000535, 94000671])
-def test_a_full_world_that_once_failed_passes(seed: int) -> None:
+@pytest.mark.parametrize("seed", [910185, 910462, 910481, 94000535, 94000671])
+def test_a_world_that_once_failed_passes(seed: int) -> None:
     run(seed)
 
 

@@ -55,12 +55,12 @@ MAX_PAUSE_S = 30.0
 PAUSE_PER_TEST_S = 0.1
 
 RETEST_S = 5.0  # a peer's query starts a new test if the last one is older than this
-REMEMBERED_RESULTS = 3  # a peer is told the best of these
+REMEMBERED_RESULTS = 3  # disks are compared by the best of these, which ignores a brief stall
 RESULT_LIFETIME_S = REMEMBERED_RESULTS * MAX_PAUSE_S
 
 
 class _Verdict(Enum):
-    """What the latest speed test says about a disk under investigation."""
+    """What the latest speed tests say about a disk under investigation."""
 
     UNTESTED = auto()
     NORMAL = auto()  # it is fast enough, or its peers are not much faster
@@ -75,17 +75,20 @@ class _Investigation:
     Attributes:
         slow_since: When the investigation began, or when a test was last fast enough.
         tests: The number of speed tests that have ended.
-        slow_tests: How many of the latest tests were slow, in a row.
-        slow_result: The result of the latest test, if that was slow.
+        slow_results: The results of the latest tests that were slow, in a row.
         peers: The slowness that each peer has last reported.
     """
 
     slow_since: float
     next_test_at: float
     tests: int = 0
-    slow_tests: int = 0
-    slow_result: Slowness | None = None
+    slow_results: deque[Slowness] = field(default_factory=lambda: deque(maxlen=REMEMBERED_RESULTS))
     peers: dict[str, Slowness] = field(default_factory=dict)
+
+    @property
+    def slow_result(self) -> Slowness | None:
+        """The best of the latest results, or None unless the last one was slow."""
+        return _combine(list(self.slow_results), min) if self.slow_results else None
 
     @property
     def peers_slowness(self) -> Slowness | None:
@@ -96,7 +99,7 @@ class _Investigation:
 
     @property
     def verdict(self) -> _Verdict:
-        """What the latest speed test says about this disk, compared with those of its peers."""
+        """What the latest speed tests say about this disk, compared with those of its peers."""
         if self.tests == 0:
             return _Verdict.UNTESTED
         if self.slow_result is None:
@@ -111,14 +114,13 @@ class _Investigation:
         """Return whether all tests have been slow for MIN_SLOW_PERIOD_S, whatever the peers say."""
         # A test may wait behind a long backlog. It need not end to show that the disk is slow.
         is_overdue = now >= self.next_test_at + OVERDUE_S
-        slow_tests = self.slow_tests + 1 if is_overdue else self.slow_tests
+        slow_tests = len(self.slow_results) + is_overdue
         return slow_tests >= MIN_SLOW_TESTS and now >= self.slow_since + MIN_SLOW_PERIOD_S
 
     def record_result(self, slowness: Slowness, now: float) -> None:
         """Record the result of a speed test, and schedule the next."""
         if max(slowness.writing, slowness.reading) > MAX_SLOWNESS:
-            self.slow_tests += 1
-            self.slow_result = slowness
+            self.slow_results.append(slowness)
         else:
             self._end_slow_streak(now)
         self._schedule_next_test(now)
@@ -146,8 +148,7 @@ class _Investigation:
 
     def _end_slow_streak(self, now: float) -> None:
         """End the current run of slow tests."""
-        self.slow_tests = 0
-        self.slow_result = None
+        self.slow_results.clear()
         self.slow_since = now
 
     def _schedule_next_test(self, now: float) -> None:

@@ -259,6 +259,19 @@ def test_a_disk_that_cannot_be_taken_out_is_reported_and_spared_the_tests(
     assert node.report is None
 
 
+def test_one_stalled_test_does_not_single_out_a_disk_that_is_as_slow_as_its_peers() -> None:
+    node = Node()
+    node.peers_slowness = LIMPING
+    node.run(MIN_SLOW_PERIOD_S + 1, ONE_SLOW_SYNC)
+    node.slowness = Slowness(writing=30.0, reading=30.0)
+    tests = node.tests
+    while node.tests == tests:
+        node.run(STEP_S, ONE_SLOW_SYNC)
+    assert not node.wants_out
+    node.run(5.0, ONE_SLOW_SYNC)
+    assert node.wants_out
+
+
 def test_the_tests_end_when_all_disks_are_slow_and_the_work_is_done() -> None:
     node = Node()
     node.peers_slowness = LIMPING
