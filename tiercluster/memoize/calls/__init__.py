@@ -4,6 +4,7 @@ cached_calls    a call of a decorated function; start here
 call_loader     the run of the function after a single call has missed
 options         the keyword arguments of the decorators
 batches         a call of a function that takes a list, with `batch_arguments` and `rows`
+neighbours      the rows that the other items of their batch may have shaped
 overlap         computing one batch while a node stores the one before
 runs            one run of the function, and the checks after it
 plugins         the code that a run loads by a computed name, or that a library finds

@@ -29,6 +29,7 @@ After the run:
     name_index     does the same for the many strings of a table or a text
     name_filter    first rules out most of those strings
     names_in_files finds the files that other files name
+    spelled_paths  finds the existing paths in a text of unknown syntax and encoding
     passed_paths   tells which paths below a named folder the run has really used
     databases      finds the files behind an engine, a connection or a view
     folders        lists the files below a named folder
