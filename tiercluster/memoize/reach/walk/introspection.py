@@ -258,6 +258,9 @@ class Introspection:
             if issubclass(type(named_type), type):
                 self._watch_without_hashing(namespace, use.name, global_value)
                 self._queue_class(named_type, context)
+                # After ``Number = int``, the annotation's text does not say which class it means.
+                if named_type.__name__ != (use.name, *use.attribute_path)[-1]:
+                    self._references.add_global(namespace, use, context)
             elif get_args(named_type):  # an alias, such as ``Orders = list[Order]``
                 self._references.add_global(namespace, use, context)
                 aliases.append(named_type)
