@@ -68,6 +68,7 @@ from tiercluster.memoize.keys.default_keys import DefaultKeys
 from tiercluster.memoize.keys.errors import NoKey, UntestedPython
 from tiercluster.memoize.keys.function_keys import FunctionKeys, KeyMaker, Version
 from tiercluster.memoize.keys.key_settings import tracking_of
+from tiercluster.memoize.keys.obstacles import with_all_obstacles
 from tiercluster.memoize.keys.project_options import with_project_options
 from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import api_for_results
@@ -412,7 +413,7 @@ class CachedCalls:
         try:
             call = self._keys.scheme.call(args, kwargs)
         except NoKey as error:
-            yield from self._report_missing_key(error)
+            yield from self._report_missing_key(error, Call(args, kwargs))
             has_key = False
         else:
             payoff.has_slow_keys = call.check_s > NOTICEABLE_CHECK_S
@@ -578,35 +579,43 @@ class CachedCalls:
             consequence = "the call ran without the cache"
             self._api.swallowed.note(error, consequence, self._keys.name)
             log_uncached_call(self._keys.name, str(error))
+            store_reason = self._catalog.record_uncached_call("one of its inputs cannot be checked")
+            yield from self._api.circuit_breaker.guard(store_reason)
         except SerializationError as error:
             yield from self._report_missing_key(error)
         return None
 
-    def _report_missing_key(self, error: SerializationError) -> Procedure[None]:
+    def _report_missing_key(
+        self, error: SerializationError, call: Call | None = None
+    ) -> Procedure[None]:
         """Warn that a call runs uncached, because no key could be derived for it.
 
         The reason is also stored, so that the list of cached functions can show it. In strict
-        mode, ``error`` is raised instead.
+        mode, ``error`` is raised instead. With ``call``, the warning names any other obstacles too.
         """
         if switches.is_strict():
             raise error
         if not switches.allows_runs():  # the call will raise `NotCached`, which gives the reason
             return
 
-        self._warn_about_missing_key(error)
+        self._warn_about_missing_key(error, call)
         short_reason = error.brief if isinstance(error, NoKey) else "its files cannot be hashed"
         log_uncached_call(self._keys.name, short_reason)
         store_reason = self._catalog.record_uncached_call(short_reason)
         yield from self._api.circuit_breaker.guard(store_reason)
 
-    def _warn_about_missing_key(self, error: SerializationError) -> None:
+    def _warn_about_missing_key(self, error: SerializationError, call: Call | None) -> None:
         caveat = Caveat(RUNS_UNCACHED, why_uncached(error))
         if isinstance(error, UntestedPython):
             # This affects every cached function, so warn only once for all of them.
             shared_caveats = Caveats(self.caveats.function, source=UntestedPython)
             shared_caveats.add(caveat)
             shared_caveats.log()
-        else:
+        elif self.caveats.is_first_mention(caveat.subject):
+            scheme = self._keys.scheme
+            if call is not None and isinstance(error, NoKey) and isinstance(scheme, DefaultKeys):
+                complete_error = with_all_obstacles(error, scheme, call.args, call.kwargs)
+                caveat = Caveat(RUNS_UNCACHED, complete_error.why)
             self.caveats.add(caveat)
 
     # --- a miss -----------------------------------------------------------------------------------

@@ -86,11 +86,15 @@ class CallLog:
             search = self._context.explainer.find_ever_changing_globals(call)
             changing_globals = yield from with_one_timeout(search)
             if changing_globals:
-                self._context.keys.caveats.add(_never_hits_warning(changing_globals))
+                self._context.keys.caveats.add(_never_hits_warning(changing_globals, call))
 
 
-def _never_hits_warning(changing_globals: list[Symbol]) -> Caveat:
-    names_without_module = [symbol.name.rpartition(".")[2] for symbol in changing_globals]
+def _never_hits_warning(changing_globals: list[Symbol], call: Call) -> Caveat:
+    variables = call.reachable_code[0].variables
+    names_without_module = [
+        variables[symbol].id.name if symbol in variables else symbol.name.rpartition(".")[2]
+        for symbol in changing_globals
+    ]
     remedy = f"If that cannot affect the result, pass {untracked_option(names_without_module)}"
     return Caveat(_NEVER_HITS, listed(changing_globals), remedy)
 

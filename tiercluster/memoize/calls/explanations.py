@@ -31,7 +31,7 @@ from tiercluster.memoize.catalog.reports import (
 )
 from tiercluster.memoize.catalog.stored import peek_stored_results
 from tiercluster.memoize.catalog.versions import python_release_of
-from tiercluster.memoize.code.origins import readable_paths
+from tiercluster.memoize.code.origins import is_user_code, readable_paths
 from tiercluster.memoize.inputs.traces import Trace, unpack_trace
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.dependencies import predates
@@ -39,6 +39,7 @@ from tiercluster.memoize.keys.errors import listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import ResultCodec
+from tiercluster.memoize.reach.reach import Reach
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.operations.operations import GetOp
 from tiercluster.operations.parts import read_manifest
@@ -347,6 +348,7 @@ class Explainer:
         """
         current_hashes = dict(shorten_digests(self._keys.scheme.symbols(call)))
         global_symbols = list(filter(_is_global, map(Symbol.parse, current_hashes)))
+        global_symbols += _closure_variables_of_libraries(call.reachable_code[0])
         if not global_symbols:
             return []
 
@@ -682,6 +684,19 @@ def _changed_labels(old_digests: Digests, new_digests: Digests) -> list[str]:
     differing = [label for label in new if label in old and old[label] != new[label]]
     added_or_removed = old.keys() ^ new.keys()
     return differing or sorted(added_or_removed)
+
+
+def _closure_variables_of_libraries(code: Reach) -> list[Symbol]:
+    """Return what the functions of libraries hold, such as a random token in a client's wrapper."""
+    user_functions = filter(is_user_code, code.definitions.functions)
+    user_cells = {id(cell) for function in user_functions for cell in function.__closure__ or ()}
+    return [
+        symbol
+        for symbol, variable in code.variables.items()
+        if symbol.kind is SymbolKind.VARIABLE
+        and not _is_global(symbol)
+        and variable.id.owner not in user_cells
+    ]
 
 
 def _is_global(symbol: Symbol) -> bool:

@@ -65,6 +65,7 @@ from tiercluster.values.classes import current_scope
 from . import flights
 from .draws import DrawDetector
 from .inheritance import current_inheritance, follow_into_threads
+from .overwritten_outputs import warn_about_overwritten_outputs
 from .payoff import NOTICEABLE_CHECK_S
 from .plugins import PluginInputs
 
@@ -437,6 +438,8 @@ class DefaultKeyRun:
         inputs_per_result: list[tuple[Input, ...]] = yield FileWork(hash_inputs)
 
         self._note_uncheckable_inputs(call, call_with_plugins, recording)
+        if not batch_items:
+            warn_about_overwritten_outputs(self._scheme, call, inputs_per_result[0])
         return inputs_per_result
 
     def _record_plugins(self, call: Call, batch_items: Sequence[Any]) -> Call:

@@ -39,8 +39,8 @@ from .errors import (
     ImportedLate,
     NoKey,
     advise_hash_by,
+    error_for_obstacles,
     listed,
-    unhashable_variables_error,
 )
 from .key_settings import KeySettings
 
@@ -114,7 +114,12 @@ class CodeHasher:
         that a connection leads to.
         """
         if code.partly_hashed:
-            raise unhashable_variables_error(self._settings.name, code.partly_hashed)
+            raise error_for_obstacles(
+                self._settings.name,
+                code.partly_hashed,
+                code.unhashed.hidden_inputs,
+                argument_classes={},
+            )
         if code.unhashed.hidden_inputs:
             raise HasHiddenInputs(self._settings.name, code.unhashed.hidden_inputs)
 

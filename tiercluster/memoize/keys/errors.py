@@ -75,17 +75,40 @@ class ImportedLate(SerializationError):
         self.changed = frozenset(changed)
 
 
-def unhashable_variables_error(function: str, variables: Mapping[Symbol, HashedVariable]) -> NoKey:
-    """Return the error for variables that cannot be hashed, with advice that can be pasted."""
+def error_for_obstacles(
+    function: str,
+    variables: Mapping[Symbol, HashedVariable],
+    hidden_inputs: Sequence[HiddenInput],
+    argument_classes: Mapping[str, type],
+) -> NoKey:
+    """Return one error for all that keeps a call from having a key, with advice that can be pasted.
+
+    Args:
+        function: The name of the cached function.
+        variables: The variables that cannot be hashed.
+        hidden_inputs: The hidden inputs in the function's code.
+        argument_classes: The class of each argument that cannot be hashed, by the argument's name.
+    """
     # Collect the classes of the unhashable objects, each with the reason why hashing has failed.
     reason_by_class: dict[type, str] = {}
     for variable in variables.values():
         reason_by_class.update(variable.omissions)
+    classes = dict.fromkeys([*reason_by_class, *argument_classes.values()])
 
-    advice = _advise_on_variables(variables.values(), unhashable_classes=reason_by_class.keys())
-    first_reason = next(iter(reason_by_class.values()))
-    summary = f"the {listed(sorted(variables))} cannot be hashed"
-    return NoKey(function, summary, f" ({first_reason}). {advice}")
+    reasons = []
+    remedies = []
+    if classes:
+        unhashable = [*sorted(variables), *(f"argument {name!r}" for name in argument_classes)]
+        reasons.append(f"the {listed(unhashable)} cannot be hashed")
+        remedies.append(_advise_on_variables(variables.values(), unhashable_classes=classes))
+    if hidden_inputs:
+        reasons.insert(0, describe_reasons(hidden_inputs))
+        remedies.append(describe_remedies(hidden_inputs))
+
+    detail = "".join(f". {remedy}" for remedy in remedies)
+    if reason_by_class:
+        detail = f" ({next(iter(reason_by_class.values()))}){detail}"
+    return NoKey(function, "; ".join(reasons), detail)
 
 
 def _advise_on_variables(
@@ -145,6 +168,10 @@ def _has_own_repr(cls: type) -> bool:
         return False
 
     return any("__repr__" in vars(base) for base in cls.__mro__ if not is_stdlib_class(base))
+
+
+def can_name_in_code(cls: type) -> bool:
+    return _name_in_code(cls) is not None
 
 
 def _name_in_code(cls: type) -> str | None:
