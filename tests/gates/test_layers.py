@@ -9,8 +9,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_a_folder_that_is_ordered_by_module_has_all_its_modules_in_the_contract() -> None:
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    contracts = project["tool"]["importlinter"]["contracts"]
+    contracts = tomllib.loads((ROOT / "importlinter.toml").read_text())["contracts"]
     (contract,) = [each for each in contracts if "exhaustive_ignores" in each]
     listed = {name for layer in contract["layers"] for name in layer.split(" | ")}
     package = ROOT / contract["containers"][0].replace(".", "/")
