@@ -37,6 +37,7 @@ WALL_CLOCK = {
     "cli/lab/demo/show.py",
     "cli/admin/doctor.py",
     "cli/admin/proposals.py",
+    "cli/admin/user_code.py",
     "cli/run/machine.py",
     "contrib/fsspec.py",
     "client/archives/container.py",
@@ -45,7 +46,9 @@ WALL_CLOCK = {
     "embedded/markers.py",  # the age of the marker of another host
     "common/file_stamps.py",
     "memoize/catalog/catalog.py",
+    "memoize/catalog/kept.py",  # when a change was declared harmless
     "memoize/catalog/pruning.py",
+    "memoize/keys/revision_keys.py",
     "platforms/clocks.py",
     "memoize/inputs/file_changes.py",
     "memoize/inputs/file_hashes.py",  # whether a file may have unsaved pages
