@@ -23,6 +23,9 @@ class Batched:
     def __init__(
         self, memory: Memory, function: Callable[..., Any] = double, size: int = 3, **options: Any
     ) -> None:
+        if "key" not in options:
+            # The hooks of a test run during the call, but are no part of the function.
+            options["untracked"] = [*options.get("untracked", ()), "test_*.<locals>.*"]
         caching = batches.batch_caching(None, size, options.pop("progress", False), options)
         self.memory, self.calls = memory, batches.BatchedCalls(memory.api, function, caching)
         self.meanwhile: Callable[[list[Any]], Any] = lambda batch: None

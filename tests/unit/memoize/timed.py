@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -80,11 +81,12 @@ class Machine:
 @pytest.fixture
 def machine(project: Project, monkeypatch: Patch) -> Machine:
     made = Machine(project)
+    # A clock that was a closure would count as the user's code, in any call during which it ran.
     for module in (default_keys, trust, stopwatch):
-        monkeypatch.setattr(module, "cpu_time", lambda: made.cpu_s)
+        monkeypatch.setattr(module, "cpu_time", partial(getattr, made, "cpu_s"))
     for module in (batches, cached_calls, call_loader, call, default_keys, bypassing):
-        monkeypatch.setattr(module, "monotonic", lambda: made.now)
+        monkeypatch.setattr(module, "monotonic", partial(getattr, made, "now"))
     monkeypatch.setattr(stopwatch, "read_delays", lambda: Delays(0.0, {}, 0.0))
-    monkeypatch.setattr(stopwatch, "wait_count", lambda: made.waits)
+    monkeypatch.setattr(stopwatch, "wait_count", partial(getattr, made, "waits"))
     monkeypatch.setattr("tiercluster.memoize.caveats._logged", Recent(100))
     return made
