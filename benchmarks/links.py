@@ -3,6 +3,7 @@
 A cached function returns each result at once, so only the cache is timed. The peers are a decorator
 that pickles into Redis, and the same with zstd. In a turn, one side stores all results, and then
 fetches each once. tiercluster's server is on a disk of 125 MB/s, and Redis writes nothing to disk.
+Local copies are turned off, so that each fetch crosses the link.
 """
 
 from __future__ import annotations
@@ -102,7 +103,7 @@ def start_sides(site: Site) -> dict[str, Function]:
     disk = site.enter_context(ThrottledDisk(site.new_directory() / "disk"))
     flags = "--cold=6GiB", f"--data={disk.path / 'data'}"
     cluster = site.start_cluster(1, *flags, launcher=disk.launcher)
-    ours = site.enter_context(cluster.connect(hmac_key=secrets.token_hex()))
+    ours = site.enter_context(cluster.connect(hmac_key=secrets.token_hex(), disk_cache=False))
     theirs = site.enter_context(site.start_redis(copies=1).connect())
     return {
         # A result is persistent by default if it took a second to compute.

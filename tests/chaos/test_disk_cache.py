@@ -61,7 +61,11 @@ def moved_bytes(cluster: ClusterUnderTest) -> int:
 
 
 def suffixes(place: Path) -> list[str]:
-    return [path.suffix for path in place.glob("*/copies/*-*")]
+    """For each copy, ".part" if it is being written, and otherwise ""."""
+    return [
+        ".part" if path.with_name(path.name.replace("0.part", "writing")).exists() else ""
+        for path in place.glob("*/store/files/*.part")
+    ]
 
 
 def test_eight_processes_fetch_a_value_once(cluster: ClusterUnderTest, tmp_path: Path) -> None:

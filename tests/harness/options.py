@@ -15,7 +15,7 @@ def cluster_options(
     namespace: str, ttl: float | None, serializer: Any, timeout: float, *rest: Any, **named: Any
 ) -> Options:
     """Call `make_options` for a cluster to which nobody connects."""
-    store = ClusterStore(("127.0.0.1:1",), timeout, disk_cache=named.get("disk_cache"))
+    store = ClusterStore(("127.0.0.1:1",), timeout)
     return make_options(store, namespace, ttl, serializer, timeout, *rest, **named)
 
 

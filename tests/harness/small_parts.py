@@ -8,7 +8,8 @@ from typing import Any
 from unittest.mock import patch
 
 from tiercluster.calls import files
-from tiercluster.cluster.large import disk_cache, download, transfer, upload
+from tiercluster.client import copies
+from tiercluster.cluster.large import download, transfer, upload
 from tiercluster.node.store.parts import service
 from tiercluster.operations import compression, parts
 from tiercluster.values import envelopes, serialization
@@ -28,9 +29,9 @@ def small_parts(piece_bytes: int, *more: tuple[Any, str, Any]) -> Iterator[None]
     changes = [
         (parts, "PIECE_BYTES", piece_bytes),
         (compression, "FRAME_BYTES", piece_bytes // FRAMES_PER_PIECE),
-        *((module, "PART_PIECES", PART_PIECES) for module in (parts, upload, disk_cache, service)),
+        *((module, "PART_PIECES", PART_PIECES) for module in (parts, upload, service)),
         *((module, "RELAYED_PIECES", RELAYED_PIECES) for module in (transfer, download, service)),
-        (disk_cache, "MAX_STEP_PIECES", 2 * PART_PIECES),
+        (copies, "MAX_STEP_PIECES", 2 * PART_PIECES),
         *(
             (module, "MAX_VALUE_BYTES", 8 * piece_bytes)
             for module in (serialization, envelopes, files)

@@ -117,7 +117,7 @@ def _open_for_reading(api: Api, key: Key) -> Procedure[Reading]:
     try:
         local_copy = yield from api.errors.or_miss(download.open(), fallback=None)
     except PartGone:
-        local_copy = None  # The first read reports the error, as it does without a disk cache.
+        local_copy = None  # The first read reports the error, as it does without copies.
     return Reading(local_copy or download)
 
 

@@ -113,10 +113,13 @@ class Client(BaseClient[Connection]):
             delete, until the cluster confirms it. With ``"miss"``, only cached functions and
             `get_or_set` wait longer than ``timeout`` for a busy disk, and other calls give up on a
             large value if less than 1 MiB of it is transferred per ``timeout``.
-        disk_cache: A directory on a local disk, in which to keep a copy of each value above 4 MiB
-            that is read. Later reads only ask the cluster whether the copy is current, and then
-            map it into memory. All processes of a user can share the directory. If the directory
-            cannot be used, reads go to the cluster.
+        disk_cache: Where this machine keeps copies of values above 4 MiB. A read only asks the
+            cluster whether the copy is current, and then maps it into memory. By default, the
+            results of cached functions are kept in the cache of `tiercluster.local`, unless the
+            cluster runs on this machine, or that cache is on a tmpfs or in a container's own
+            layer. A directory on a local disk keeps them in any case, and also each value that is
+            read. All processes of a user can share it. False keeps no copies. If a copy cannot be
+            used, the read goes to the cluster.
         disk_cache_size: The maximum total size of those copies, in bytes or as a string.
         persist: Whether values survive a crash of all the nodes that store them. A call or a cached
             function can override this. With None, a value is persistent if it took a second or

@@ -9,11 +9,12 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Any
 
 from tiercluster.calls.api import Api
 from tiercluster.calls.results import Placement, TierStatus
-from tiercluster.cluster.cluster_store import ClusterStore
+from tiercluster.cluster.cluster_store import ClusterStore, Copies
 from tiercluster.cluster.net.curve_keys import load_client_keys
 from tiercluster.cluster.protocol.codec import decode_plain
 from tiercluster.cluster.protocol.messages import (
@@ -66,7 +67,24 @@ def make_cluster_store(
     """Validate these arguments of `Client`, and return the store that they describe."""
     seeds = seeds_of(nodes, proxy)
     client_keys = load_client_keys(credentials) if credentials else None
-    return ClusterStore(seeds, check_timeout(timeout), client_keys, disk_cache)
+    return ClusterStore(
+        seeds,
+        check_timeout(timeout),
+        client_keys,
+        create_copies=partial(_create_copies, disk_cache),
+        copies_all_reads=disk_cache is not None and disk_cache.directory is not None,
+    )
+
+
+def _create_copies(options: DiskCacheOptions | None, store: ClusterStore) -> Copies | None:
+    """Return the object that keeps a client's local copies, or None if it keeps none."""
+    if options is None:
+        return None
+    try:
+        from .copies import LocalCopies  # noqa: PLC0415 - only large values need it
+    except ImportError:  # Python can be built without SQLite.
+        return None
+    return LocalCopies(options, store)
 
 
 class ClusterCalls:

@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Self, TypedDict, Unpack, cast
+from typing import TYPE_CHECKING, Any, Literal, Self, TypedDict, Unpack, cast
 
 from tiercluster.calls.api import Api
 from tiercluster.calls.failures import Swallowed
@@ -88,7 +88,7 @@ class ClientOptions(LocalOptions, total=False):
     """All arguments of `Client`."""
 
     nodes: str | Iterable[str]
-    disk_cache: str | os.PathLike[str] | None
+    disk_cache: str | os.PathLike[str] | Literal[False] | None
     disk_cache_size: int | str
     credentials: str | os.PathLike[str] | None
     proxy: str | None
@@ -111,7 +111,7 @@ class BaseClient[C: Connection | AsyncConnection](StandsFor):
         serializer: SerializerName | Serializer = "cbor",
         timeout: Duration = 1.0,
         on_error: OnErrorName = "compute",
-        disk_cache: str | os.PathLike[str] | None = None,
+        disk_cache: str | os.PathLike[str] | Literal[False] | None = None,
         disk_cache_size: int | str = DEFAULT_DISK_CACHE_SIZE,
         persist: bool | None = None,
         credentials: str | os.PathLike[str] | None = None,
@@ -151,9 +151,9 @@ class BaseClient[C: Connection | AsyncConnection](StandsFor):
         options = _with_local_defaults(options)
         self._set_up_connection_and_threads(options)
 
-        if cluster_store is not None and disk_options is not None:
+        if cluster_store is not None and disk_cache:
             cluster_store.on_disk_error = partial(
-                self._swallowed.note, consequence="the value was read from the cluster instead"
+                self._swallowed.note, consequence="the value is read from the cluster instead"
             )
 
         # Streamlit reruns its script on every interaction, and never closes the clients.
@@ -240,7 +240,9 @@ class BaseClient[C: Connection | AsyncConnection](StandsFor):
         }
         if options.untracked or options.hash_by:
             arguments |= {"untracked": options.untracked, "hash_by": options.hash_by}
-        if options.disk_cache:
+        if options.disk_cache is None:
+            arguments["disk_cache"] = False
+        elif options.disk_cache != disk_cache_options(None, DEFAULT_DISK_CACHE_SIZE):
             arguments["disk_cache"] = options.disk_cache.given
             arguments["disk_cache_size"] = options.disk_cache.size_bytes
         return _unpickled, (type(self), arguments)

@@ -8,20 +8,22 @@ import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import zmq
 
+from tiercluster.common.addresses import is_of_this_machine
 from tiercluster.common.credentials import credentials_in, is_line
 from tiercluster.errors import AccessDenied, TierclusterError, Unavailable
 from tiercluster.operations import interface
 from tiercluster.operations.interface import Commit, Namespaces, Store
 from tiercluster.operations.key_slots import SLOTS, slot_of
 from tiercluster.operations.operations import FoundIn, GetOp, Operation, PeekOp, Use
-from tiercluster.operations.options import DiskCacheOptions
 from tiercluster.operations.parts import RELAYED_PIECES, Manifest, Part, bytes_of
 from tiercluster.operations.steps import Procedure, with_deadline
 from tiercluster.tiermap import NodeState, TierMap, TierState
+from tiercluster.values.encodings import COMPRESSED
 from tiercluster.values.envelopes import Large, Metadata
 from tiercluster.values.keys import Space
 
@@ -57,6 +59,21 @@ MAX_PAUSE_S = 3600.0  # between two writes to a file; a dead writer's parts stay
 _log = logging.getLogger("tiercluster")
 
 
+type Send = Callable[[Large, Commit], Procedure[int]]  # uploads a value, and returns its version
+
+
+class Copies(Protocol):
+    """The copies of large values that a client keeps on its own machine (`client/copies.py`)."""
+
+    def upload(self, key: bytes, value: Large, commit: Commit, send: Send) -> Procedure[int]:
+        """Upload a value by calling ``send``, and write its copy meanwhile."""
+
+    def download(self, download: Download) -> interface.Download:
+        """Return a reader that uses the value's copy, or writes one during the download."""
+
+    def close(self) -> None: ...
+
+
 class ClusterStore(Store):
     """A cluster, as one client reaches it. `Store` describes the methods.
 
@@ -64,7 +81,7 @@ class ClusterStore(Store):
     seed. So their connections start from the newest tier map that any connection has seen.
 
     Attributes:
-        on_disk_error: Is told why the disk cache was not used.
+        on_disk_error: Is told why a copy in the directory ``disk_cache`` was not used or not kept.
     """
 
     directory = None
@@ -76,7 +93,9 @@ class ClusterStore(Store):
         seeds: Iterable[str],
         timeout: float,
         keys: CurveKeys | None = None,
-        disk_cache: DiskCacheOptions | None = None,
+        *,
+        create_copies: Callable[[ClusterStore], Copies | None] = lambda _store: None,
+        copies_all_reads: bool = False,
     ) -> None:
         self.seeds = seeds
         self.keys = keys
@@ -84,9 +103,12 @@ class ClusterStore(Store):
         # Values that would also fit in an entry are uploaded separately from huge values.
         self._medium_value_access = replace(self.access, uploads=UploadQueue())
 
-        self.on_disk_error: Callable[[TierclusterError], None] = lambda _: None
-        self._disk_cache = disk_cache
-        self.inline_bytes = bytes_of(INLINED_PIECES)  # these bypass the disk cache, as entries do
+        self.on_disk_error: Callable[[TierclusterError], None] | None = None
+        self._create_copies = create_copies
+        self._copies_all_reads = copies_all_reads  # and not only the results of cached functions
+        self._copies: Copies | None = None  # created for the first value that may have a copy
+        self.inline_bytes = bytes_of(INLINED_PIECES)  # such values get no copy, as entries do not
+        self._may_raise_inline_limit = not copies_all_reads
 
         self._router: Router | None = None  # the map with which background connections start
         # Weak, because a client's threads end when its connection is garbage-collected.
@@ -162,8 +184,24 @@ class ClusterStore(Store):
 
         self._keep_newest_router(*routers)
 
+    def is_on_this_machine(self) -> bool:
+        """Return whether all known members run on this machine. This may look up their names."""
+        if proxy_of(self.seeds):
+            return False
+
+        routers = [connection.router for connection in self._live_connections()]
+        addresses = {
+            member.address
+            for router in routers
+            if router is not None
+            for member in router.tier_map.present
+        }
+        return all(map(is_of_this_machine, addresses or self.seeds))
+
     def close_idle(self) -> None:
         self.access.channels.close()
+        if self._copies is not None:
+            self._copies.close()
 
     def _keep_newest_router(self, *routers: Router | None) -> None:
         candidates = [router for router in (*routers, self._router) if router is not None]
@@ -283,30 +321,48 @@ class ClusterStore(Store):
         shortest_s = min(round_trips_s, default=0)
         return shortest_s > FAR_S and not any(link.path.is_near for link in links)
 
-    def store_large(self, key: bytes, value: Large, commit: Commit) -> Procedure[int]:
+    def store_large(
+        self, key: bytes, value: Large, commit: Commit, *, is_result: bool = False
+    ) -> Procedure[int]:
         access = self._medium_value_access if value.may_be_entry else self.access
-        return store(access, key, value, commit)
+        send = partial(store, access, key)
+
+        suits_copy = value.size_bytes > bytes_of(INLINED_PIECES) and value.flags != COMPRESSED
+        copies = self._get_copies() if is_result and suits_copy else None
+        return send(value, commit) if copies is None else copies.upload(key, value, commit, send)
 
     def upload(self, key: bytes, metadata: Metadata) -> CompressingUpload:
         return CompressingUpload(Upload(self.access, key, metadata, MAX_PAUSE_S))
 
-    def download(self, read: Operation, key: bytes, manifest: Manifest) -> interface.Download:
-        """Prepare the download of a large value, through the local disk cache if there is one."""
+    def download(
+        self, read: Operation, key: bytes, manifest: Manifest, *, is_result: bool = False
+    ) -> interface.Download:
+        """Prepare the download of a large value, through its local copy if it may have one."""
         download_class = Download if manifest.header is None else DecompressingDownload
         download = download_class(self.access, read, key, manifest)
         if isinstance(read, GetOp) and manifest.is_inlined(read.inline_bytes):
             # The value was small enough to come with the owner's reply, but it did not.
             download.avoid_owner(read)
 
-        if self._disk_cache is None:
+        if self._may_raise_inline_limit:
             # Over a distant link, let later replies include larger values, to save round trips.
             piece_count = RELAYED_PIECES if read.path.is_far else INLINED_PIECES
             self.inline_bytes = bytes_of(piece_count)
-            return download
 
-        from .large.disk_cache import CopiedDownload  # noqa: PLC0415 - most clients never need it
+        suits_copy = manifest.value_bytes > bytes_of(INLINED_PIECES)
+        wants_copy = is_result or self._copies_all_reads
+        copies = self._get_copies() if wants_copy and suits_copy else None
+        return download if copies is None else copies.download(download)
 
-        return CopiedDownload(self._disk_cache, download, self.access.timeout, self.on_disk_error)
+    def _get_copies(self) -> Copies | None:
+        if self._copies is None:
+            self._copies = self._create_copies(self)
+        return self._copies
+
+    def keep_inline_limit(self) -> None:
+        """Keep the values that get a local copy out of replies, however distant the cluster is."""
+        self._may_raise_inline_limit = False
+        self.inline_bytes = bytes_of(INLINED_PIECES)
 
     def incomplete(
         self, read: Operation, manifests: dict[bytes, Manifest], use: Use

@@ -6,6 +6,7 @@ import errno
 import ipaddress
 import re
 import socket
+from functools import lru_cache
 from typing import Any
 
 from .credentials import is_line
@@ -58,6 +59,21 @@ def is_loopback(host: str) -> bool:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
         return False
+
+
+@lru_cache(maxsize=256)
+def is_of_this_machine(address: str) -> bool:
+    """Return whether ``HOST:PORT`` names one of this machine's interfaces. Nothing is sent to it.
+
+    This may wait for the lookup of a name. An unknown name counts as another machine's.
+    """
+    try:
+        family, (host, _port, *rest) = resolve(address)
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.bind((host, 0, *rest))  # Only a machine's own addresses can be bound.
+    except OSError, ValueError:
+        return False
+    return True
 
 
 def is_wildcard(host: str) -> bool:

@@ -1,6 +1,6 @@
 """The versions of everything that is stored on disk, and the file that records them in a directory.
 
-A node's data directory, a cold tier's directory and a ``disk_cache`` each have a file ``formats``:
+A node's data directory, a cold tier's directory and a local cache each have a file ``formats``:
 
     {"blocks": 1, "index": 2, ...}
 
@@ -23,7 +23,7 @@ from .files import replace_file
 
 FORMATS: Final[Mapping[str, int]] = {
     "blocks": 1,  # node/cold/log.py, node/common/blocks.py
-    "copies": 1,  # cluster/large/disk_cache.py
+    "copies": 1,  # the `disk_cache` of earlier releases; nodes have recorded it, too
     "embedded": 1,  # embedded/rows.py, embedded/value_files.py
     "hashes": 1,  # node/store/tables/key_hashes.py, and their secret in the map
     "index": 8,  # node/cold/{directory,marker}.py, node/maintenance/{saved_index,missed_changes}.py

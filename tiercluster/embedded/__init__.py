@@ -7,6 +7,7 @@ From the top layer to the bottom:
     event_loop.py       its connection for asyncio
     handlers.py         what each operation (get, set, delete...) does to the entries
     transfers.py        uploads and downloads of large values
+    copies.py           this machine's copies of a cluster's large values
     engine.py           locking, retries and recovery from failures, once for each process
     eviction.py         keeps the cache within its size limit
     background_sync.py  brings quick results to the disk without making their caller wait

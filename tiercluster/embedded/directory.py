@@ -29,7 +29,7 @@ from tiercluster.common.files import OpenFile, sync_directory
 from tiercluster.common.formats import record_formats
 from tiercluster.common.links import cut_off, is_hard_link, ways_out
 from tiercluster.errors import Unavailable
-from tiercluster.operations.local_directory import COPIES, TAGS, LocalDirectory
+from tiercluster.operations.local_directory import OLD_COPIES, TAGS, LocalDirectory
 from tiercluster.platforms import file_locks
 from tiercluster.platforms.cgroups import read_memory_limit
 from tiercluster.platforms.files import allocate
@@ -127,7 +127,7 @@ class CacheFolders:
         A restored archive or a copy may have brought them, and writes must not reach files outside.
         """
         # No link is ever followed in these folders.
-        skipped_folders = [self.files, self._root / COPIES, self._root / DAMAGED_FOLDER]
+        skipped_folders = [self.files, self._root / OLD_COPIES, self._root / DAMAGED_FOLDER]
 
         for path in ways_out(self._root, skipped_folders):
             if not is_hard_link(path):

@@ -186,7 +186,9 @@ class EmbeddedStore(Store):
     def prefers_file(self, size_bytes: int, *, persists: bool, is_bulk: bool) -> bool:
         return not is_bulk  # Each file takes a transaction of its own.
 
-    def store_large(self, key: bytes, value: Large, commit: Commit) -> Procedure[int]:
+    def store_large(
+        self, key: bytes, value: Large, commit: Commit, *, is_result: bool = False
+    ) -> Procedure[int]:
         has_arrays = value.flags in IN_SECTIONS
         upload = FileUpload(key, value.metadata, will_be_mapped=has_arrays)
         yield from upload.send(value.buffers)
@@ -195,7 +197,9 @@ class EmbeddedStore(Store):
     def upload(self, key: bytes, metadata: Metadata) -> FileUpload:
         return FileUpload(key, metadata)
 
-    def download(self, read: Operation, key: bytes, manifest: Manifest) -> FileDownload:
+    def download(
+        self, read: Operation, key: bytes, manifest: Manifest, *, is_result: bool = False
+    ) -> FileDownload:
         return FileDownload(key, manifest)
 
     def incomplete(

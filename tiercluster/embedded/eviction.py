@@ -50,6 +50,8 @@ LOG_OVERHEAD_FACTOR: Final = 3
 _UNPINNED: Final = "FROM ranks CROSS JOIN entries USING (position) WHERE pinned_until <= :now"
 # The groups of entries to evict. A group is used only if all groups before it are empty.
 _EVICTION_GROUPS: Final = (
+    # The copies of a cluster's values, the oldest first. Only they have negative priorities.
+    f"{_UNPINNED} AND NOT is_new AND priority < 0 ORDER BY priority",
     # The tokens of tags that have not been used for a long time.
     f"{_UNPINNED} AND NOT is_new AND priority BETWEEN {TOKEN_PRIORITY} AND :max_unused_token",
     # Older values, the lowest priority first.

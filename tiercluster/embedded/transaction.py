@@ -320,6 +320,36 @@ class Transaction:
         self._new_claims.update(zip(keys, headers, strict=True))
         return all_versions
 
+    def add_copy(self, key: bytes, value: bytes) -> None:
+        """Store the entry of a copy of a cluster's value. ``value`` describes the copy's file.
+
+        A copy must not affect which other entries are evicted. So it ranks below all of them, and
+        its file does not count as written, which would end the protection of recent entries.
+        """
+        [file_id], [file_bytes] = self._count_files(NewEntries.single(key, value, ENVELOPE, inf))
+        [row_bytes] = self._count_rows([key], [value])
+        [position] = self._allocate_positions([row_bytes])
+        [version] = self._next_versions(1)
+        header = EntryHeader(
+            position=position,
+            version=version,
+            expires_at=inf,
+            flags=ENVELOPE,
+            size_bytes=len(value),
+            body_checksum=xxh3_64_intdigest(value),
+            file_bytes=file_bytes,
+            has_attachment=False,
+            value_prefix=head_of(value, ENVELOPE),
+            key=key,
+        )
+        self._insert([key], _build_entry_rows([header], [value], [file_id]))
+
+        priority = -1 / position  # negative, and the lowest for the oldest copy
+        cost_per_byte = 0
+        is_new = 0
+        rank_row = (position, priority, cost_per_byte, row_bytes + file_bytes, is_new)
+        self._new_rank_rows.append(rank_row)
+
     def _insert(self, keys: Iterable[bytes], rows: Iterable[_Row]) -> None:
         """Collect the rows of new entries, whose keys are then no longer known to be absent."""
         self._new_entry_rows.append(rows)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
@@ -76,16 +77,21 @@ class Decompressor:
     Args:
         frames: The memory into which the frames arrive, from its start on.
         into: The destination, which the frames must fill exactly.
+        on_filled: Is told how many bytes at the start of ``into`` are complete. It must be quick.
     """
 
-    def __init__(self, frames: memoryview, into: memoryview) -> None:
+    def __init__(
+        self, frames: memoryview, into: memoryview, on_filled: Callable[[int], None] | None = None
+    ) -> None:
+        self._on_filled = on_filled
         self._changed = threading.Condition()
         self._frames = frames
         self._into = into
         self._arrived_bytes = 0
         self._next_offset = 0  # in ``frames``
         self._next_into_offset = 0
-        self._busy_offsets: set[int] = set()  # of the frames that threads are working on
+        # For each frame that a thread is working on, its offset in ``frames`` and in ``into``.
+        self._busy_offsets: dict[int, int] = {}
         self._is_stopped = False
         self._is_damaged = False
 
@@ -176,7 +182,11 @@ class Decompressor:
             del frame  # Any view of a `BytesIO` that is left would make its owner copy the value.
             with self._changed:
                 self._is_damaged |= not is_unpacked
-                self._busy_offsets.remove(offset)
+                del self._busy_offsets[offset]
+                if self._on_filled is not None and not self._is_damaged:
+                    self._on_filled(
+                        min(self._busy_offsets.values(), default=self._next_into_offset)
+                    )
                 self._changed.notify_all()
         return True
 
@@ -189,8 +199,8 @@ class Decompressor:
             offset = self._next_offset
             into = self._into[self._next_into_offset :][: compression.FRAME_BYTES]
             self._next_offset = end
+            self._busy_offsets[offset] = self._next_into_offset
             self._next_into_offset += len(into)
-            self._busy_offsets.add(offset)
             return _Frame(offset, self._frames[offset + LENGTH.size : end], into)
 
 

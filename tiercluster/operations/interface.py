@@ -169,7 +169,7 @@ class Download(Protocol):
         """Prepare for `read`. Call this just after checking that all of the value's files exist.
 
         Returns:
-            The copy to read instead, if the client has a disk cache; otherwise None.
+            The copy to read instead, if the client keeps one on this machine; otherwise None.
         """
         yield from ()
         return None
@@ -232,7 +232,7 @@ class Store(Protocol):
         return
 
     def close_idle(self) -> None:
-        """Close the connections that were kept for later transfers of large values."""
+        """Close the connections and files that were kept for later transfers of large values."""
         return
 
     # --- health and durability ------------------------------------------------------------------
@@ -317,16 +317,24 @@ class Store(Protocol):
             is_bulk: Whether the entry would be written together with others.
         """
 
-    def store_large(self, key: bytes, value: Large, commit: Commit) -> Procedure[int]:
+    def store_large(
+        self, key: bytes, value: Large, commit: Commit, *, is_result: bool = False
+    ) -> Procedure[int]:
         """Write a large value from memory to files, and return its version; 0 if not stored.
 
         ``commit`` is called last, to store the description of those files under the key.
+        ``is_result`` says that a cached function is writing, so this machine may keep a copy.
         """
 
     def upload(self, key: bytes, metadata: Metadata) -> Upload: ...
 
-    def download(self, read: Operation, key: bytes, manifest: Manifest) -> Download:
-        """Return a reader for the large value whose manifest was found by ``read``."""
+    def download(
+        self, read: Operation, key: bytes, manifest: Manifest, *, is_result: bool = False
+    ) -> Download:
+        """Return a reader for the large value whose manifest was found by ``read``.
+
+        ``is_result`` says that a cached function is reading, so this machine may keep a copy.
+        """
 
     def incomplete(
         self, read: Operation, manifests: dict[bytes, Manifest], use: Use

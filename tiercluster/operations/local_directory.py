@@ -1,8 +1,7 @@
 """The private directory in which a user's clients keep their files, safe from other users.
 
     DIRECTORY/tiercluster-UID/    only its user may enter
-        store/, ...  the cache of `tiercluster.local` (`embedded/directory.py`)
-        copies/      the `disk_cache` of clients, if they name this DIRECTORY
+        store/, ...  the cache of `tiercluster.local` (`embedded/directory.py`), and local copies
 
 Another user may be able to rename DIRECTORY or its entries, and so put another directory at this
 path. Files are therefore used only through `LocalDirectory.open_pinned`, which checks the directory
@@ -11,19 +10,16 @@ that it has opened, and not its path. All methods that access the disk may raise
 
 from __future__ import annotations
 
-import errno
 import glob
 import os
 import stat
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import closing, suppress
 from pathlib import Path
 
 from tiercluster.common.files import OpenFile
-from tiercluster.common.links import cut_off, is_hard_link, ways_out
 from tiercluster.errors import Unavailable
-from tiercluster.platforms import file_locks
-from tiercluster.platforms.files import HAS_DIR_FD, LASTING_TEMP
+from tiercluster.platforms.files import LASTING_TEMP
 from tiercluster.platforms.permissions import (
     is_open_to_group_only,
     is_own,
@@ -34,46 +30,16 @@ from tiercluster.platforms.permissions import (
 from tiercluster.platforms.portable import system
 from tiercluster.platforms.proc import OWN_PROCESS, file_system_type
 
-COPIES = "copies"
+OLD_COPIES = "copies"  # the folder in which earlier releases keep their `disk_cache`
 FALLBACK_PARENT = Path(LASTING_TEMP)
 NETWORK_FILE_SYSTEMS = frozenset(
     {"nfs", "nfs4", "cifs", "smb3", "afs", "lustre", "gpfs", "beegfs", "ceph", "panfs", "wekafs"}
     | {"fuse.sshfs", "fuse.glusterfs", "fuse.ceph-fuse", "fuse.juicefs", "fuse.gcsfuse"}
 )
+SHORT_LIVED_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs", "overlay", "fuse.fuse-overlayfs", "aufs"})
 # Version control and backup tools skip a directory that has these files.
 TAGS = {".gitignore": "*\n", "CACHEDIR.TAG": "Signature: 8a477f597d28d172789f06886806bc55\n"}
 _FOLDER_FLAGS = os.O_RDONLY | system.O_DIRECTORY | system.O_NOFOLLOW
-_DESCRIPTOR_PATH_PARTS = 5  # in the path of a descriptor below OWN_PROCESS, with the root
-
-
-class LockFile(OpenFile):
-    """An open file or folder that can be locked with flock(2). Forked children share the lock."""
-
-    def take(self, mode: int) -> bool:
-        """Try to take the lock, SHARED or EXCLUSIVE, without waiting. Return whether it worked."""
-        try:
-            file_locks.take(self.descriptor, mode)
-        except BlockingIOError:
-            return False
-        return True
-
-    def release(self) -> None:
-        """Unlock the file. Unlike `close`, this also unlocks it for forked children."""
-        file_locks.release(self.descriptor)
-
-    @contextmanager
-    def taken(self, mode: int) -> Iterator[bool]:
-        """Try to take the lock for a ``with`` block, and yield whether it was taken."""
-        try:
-            yield self.take(mode)
-        finally:
-            self.release()
-
-    @property
-    def is_held(self) -> bool:
-        """Whether somebody else has the exclusive lock."""
-        with self.taken(file_locks.SHARED) as is_free:
-            return not is_free
 
 
 class LocalDirectory:
@@ -83,14 +49,12 @@ class LocalDirectory:
         parent: The directory that the user has named.
         name: The ordinary path of the subdirectory, for messages.
         path: The path through which its files are accessed; see `open_pinned`.
-        copies: The folder of the client's ``disk_cache``.
     """
 
     def __init__(self, parent: Path, path: Path | None = None) -> None:
         self.parent = parent
         self.name = parent / f"tiercluster-{system.geteuid()}"
         self.path = path or self.name
-        self.copies = self.path / COPIES
         self._folder: OpenFile | None = None  # keeps open the descriptor that ``path`` names
 
     def prepare(self) -> None:
@@ -166,71 +130,12 @@ class LocalDirectory:
         pinned._folder = folder
         return pinned
 
-    @contextmanager
-    def opened_copies(self) -> Iterator[Path]:
-        """Yield a path to the disk cache's folder that other users cannot redirect.
-
-        Links that lead out of the folder are removed first. A restored archive may have brought
-        such links; see `common/links.py`.
-        """
+    def is_short_lived(self) -> bool:
+        """Return whether this directory is in memory, or in a container's own writable layer."""
         try:
-            pinned = self.open_pinned()
-            pinned._remove_unsafe_links()
-            yield pinned.copies
-        except OSError as error:
-            # Show the user the ordinary path, instead of the one through our descriptor.
-            if isinstance(error.filename, str) and error.filename.startswith(str(OWN_PROCESS)):
-                relative_parts = Path(error.filename).parts[_DESCRIPTOR_PATH_PARTS:]
-                error.filename = str(self.name.joinpath(*relative_parts))
-            raise
-
-    def _remove_unsafe_links(self) -> None:
-        """Remove symbolic links and special files from the disk cache; copy hard-linked files."""
-        if not self._find_unsafe_links():
-            return
-
-        # Search again under a lock. Otherwise one client could replace a file after another client
-        # has already replaced and locked it.
-        lock_path, open_flags = file_locks.for_folder(self.path)
-        with closing(LockFile(lock_path, open_flags)) as lock:
-            file_locks.wait_for(lock.descriptor, file_locks.EXCLUSIVE)
-            try:
-                for path in self._find_unsafe_links():
-                    cut_off(path)
-            finally:
-                lock.release()
-
-    def _find_unsafe_links(self) -> list[Path]:
-        """Return the paths in the disk cache through which files outside it could be reached."""
-        is_real_folder = self.copies.is_dir() and not self.copies.is_symlink()
-        if os.path.lexists(self.copies) and not is_real_folder and not is_hard_link(self.copies):
-            return [self.copies]
-        return list(ways_out(self.copies))
-
-    def open_file(self, relative: str, flags: int) -> int:
-        """Open a file within this directory without following links, and return its descriptor.
-
-        This is as safe as `open_pinned`, and much quicker.
-
-        Raises:
-            FileNotFoundError: The file is missing, or its path contains a link or a pipe.
-        """
-        if not HAS_DIR_FD:
-            return system.open(self.name / relative, flags | system.O_NOFOLLOW)
-
-        # Open each folder relative to its parent, so that none can be swapped for a link meanwhile.
-        *folder_names, file_name = relative.split("/")
-        parent = os.open(self.name, _FOLDER_FLAGS)
-        descriptors = [parent]
-        try:
-            self._check_private(os.fstat(parent))
-            for folder_name in folder_names:
-                parent = _open_child(parent, folder_name, _FOLDER_FLAGS, file_type=stat.S_IFDIR)
-                descriptors.append(parent)
-            return _open_child(parent, file_name, flags, file_type=stat.S_IFREG)
-        finally:
-            for descriptor in descriptors:
-                os.close(descriptor)
+            return file_system_type(_nearest_existing(self.name)) in SHORT_LIVED_FILE_SYSTEMS
+        except OSError:
+            return False
 
     def _pin_to_descriptor(self, descriptor: int, status: os.stat_result) -> LocalDirectory:
         """Return a copy of this directory whose path is the descriptor's link in /proc.
@@ -302,14 +207,6 @@ def _owns_contents(top: Path) -> bool:
                 if not is_own(os.lstat(os.path.join(folder, name))):
                     return False
     return True
-
-
-def _open_child(parent: int, name: str, flags: int, *, file_type: int) -> int:
-    """Open an entry of the open folder ``parent``. An entry of another type counts as missing."""
-    status = os.lstat(name, dir_fd=parent)
-    if stat.S_IFMT(status.st_mode) != file_type:
-        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
-    return os.open(name, flags, dir_fd=parent)
 
 
 def default_parent(on_fallback: Callable[[str], None] = lambda why: None) -> Path:

@@ -53,16 +53,17 @@ class OnError(StrEnum):
 
 
 class DiskCacheOptions(NamedTuple):
-    """The location and size of a client's disk cache.
+    """The location and size of a client's local copies of large values.
 
     Attributes:
+        directory: The directory that the user has named. None stands for that of `local`.
         given: The directory with its ``~`` unexpanded, since an unpickled client may have another
             home.
     """
 
-    directory: Path
+    directory: Path | None
     size_bytes: int
-    given: str
+    given: str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,23 +127,25 @@ def make_options(
 
 
 def disk_cache_options(
-    directory: str | os.PathLike[str] | None, size: int | str
+    directory: str | os.PathLike[str] | Literal[False] | None, size: int | str
 ) -> DiskCacheOptions | None:
     """Validate the arguments ``disk_cache`` and ``disk_cache_size`` of a client.
 
     Returns:
-        The settings of the disk cache, or None if no directory was given.
+        The settings of the local copies, or None if they are turned off.
 
     Raises:
         ValueError: An argument has an invalid value.
         TypeError: An argument has the wrong type.
     """
     size_bytes = size_argument("disk_cache_size", size)
-    if directory is None:
+    if directory is False:
         return None
+    if directory is None:
+        return DiskCacheOptions(directory=None, size_bytes=size_bytes, given=None)
 
     if not isinstance(directory, str | os.PathLike):
-        raise TypeError(f"disk_cache must be the path of a directory, not {directory!r}")
+        raise TypeError(f"disk_cache must be the path of a directory or False, not {directory!r}")
     path = os.fsdecode(directory)
     if not path or "\0" in path:
         raise ValueError(f"disk_cache must be the path of a directory, not {path!r}")
@@ -168,13 +171,21 @@ def _parse_ttl(text: str) -> float | None:
     return None if text.lower() in ("", "none") else parse_seconds(text)
 
 
+def _parse_disk_cache(text: str) -> str | Literal[False]:
+    """Return the directory that the text names, or False for a word such as "off"."""
+    flag = FLAG_WORDS.get(text.lower())
+    if flag:
+        raise ValueError(text)  # Nobody means a directory by "on" or "1".
+    return text if flag is None else False
+
+
 _PERSIST: dict[str, bool | None] = {**FLAG_WORDS, "none": None, "": None}
 _PARSERS: dict[str, Callable[[str], Any]] = {
     "default_ttl": _parse_ttl,
     "serializer": str,
     "timeout": parse_seconds,
     "on_error": str,
-    "disk_cache": str,
+    "disk_cache": _parse_disk_cache,
     "disk_cache_size": str,
     "persist": lambda text: _PERSIST[text.lower()],
     "credentials": str,

@@ -1,7 +1,7 @@
 """Reads and writes the files of large values, which have a checksum for each 1 MiB piece.
 
-Each file holds one part of a value. It is immutable, and lies on a node's disk or in a reader's
-``disk_cache``. Its layout is:
+Each file holds one part of a value. It is immutable, and lies on a node's disk or in a local
+cache. Its layout is:
 
     the part's bytes | a checksum for each piece | `Part.pack` | the length of that
 

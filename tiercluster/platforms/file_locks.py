@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 
 if sys.platform == "win32":
     from . import windows as fcntl
@@ -31,11 +29,6 @@ def try_exclusive(fd: int) -> bool:
     return True
 
 
-def wait_for(fd: int, mode: int) -> None:
-    """Take the lock, however long others hold it."""
-    fcntl.flock(fd, mode)
-
-
 def release(fd: int) -> None:
     """End the lock, also for the children that have inherited it."""
     fcntl.flock(fd, fcntl.LOCK_UN)
@@ -44,10 +37,3 @@ def release(fd: int) -> None:
 def releaser(fd: int) -> Callable[[], None]:
     """Return a function like `release`. On POSIX it runs no Python code, which Ctrl-C could end."""
     return partial(fcntl.flock, fd, fcntl.LOCK_UN)
-
-
-def for_folder(folder: Path) -> tuple[Path, int]:
-    """Return the path and the flags to open for a lock on a folder. Windows locks only files."""
-    if sys.platform == "win32":
-        return folder / "folder.lock", os.O_RDWR | os.O_CREAT
-    return folder, os.O_RDONLY

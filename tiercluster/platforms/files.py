@@ -14,7 +14,7 @@ if sys.platform != "win32":
 # The flags for opening a file only to sync it.
 SYNC_FLAGS = os.O_RDWR if sys.platform == "win32" else os.O_RDONLY
 SYNCS_FOLDERS = sys.platform != "win32"  # NTFS journals the names by itself
-HAS_DIR_FD = sys.platform != "win32"  # whether a name can be looked up in an open folder
+
 # Where any user can write, and files outlast a restart.
 LASTING_TEMP = os.path.expanduser("~/AppData/Local/Temp") if sys.platform == "win32" else "/var/tmp"
 

@@ -100,12 +100,14 @@ class Large(NamedTuple):
     Attributes:
         buffers: The value's bytes, which may be the memory of its arrays, or deferred `pieces`.
         may_be_entry: A file was chosen only for speed, so it is not worth waiting for a slow disk.
+        id: The id for the value's manifest, if it had to be chosen before the upload.
     """
 
     buffers: Sequence[Piece]
     flags: int
     metadata: Metadata = NO_METADATA
     may_be_entry: bool = False
+    id: bytes | None = None
 
     @property
     def size_bytes(self) -> int:

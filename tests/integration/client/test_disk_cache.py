@@ -23,11 +23,14 @@ from tests.harness.small_parts import small_parts
 from tests.harness.stores import cluster_only
 from tests.integration.both_clients import Make
 from tiercluster import AsyncClient, Client
-from tiercluster.cluster.large import disk_cache
+from tiercluster.client import copies
+from tiercluster.client.setup import api_of
 from tiercluster.cluster.large.compressed import DecompressingDownload
 from tiercluster.cluster.large.download import Download
 from tiercluster.cluster.session.event_loop import MAX_FILE_THREADS
 from tiercluster.contrib.signing import SignedCodec
+from tiercluster.embedded import copies as copy_store
+from tiercluster.embedded import engine
 from tiercluster.operations.part_files import PartFile
 
 LARGE, OTHER = Random(1).randbytes(100_000), Random(2).randbytes(100_000)  # ten fit in 1 MiB
@@ -44,9 +47,9 @@ def downloads() -> Iterator[list[bytes]]:
     def noting(kind: type[Download]) -> tuple[Any, str, Any]:
         read = kind.read
 
-        def noted(download: Download, offset: int, into: memoryview) -> Any:
+        def noted(download: Download, offset: int, into: memoryview, *more: Any) -> Any:
             keys.extend([download.encoded_key] * (offset == 0))
-            return read(download, offset, into)
+            return read(download, offset, into, *more)
 
         return kind, "read", noted
 
@@ -83,7 +86,7 @@ def stall(monkeypatch: pytest.MonkeyPatch) -> Iterator[SimpleNamespace]:
 
 
 def files_in(directory: Path) -> list[Path]:
-    return sorted(directory.glob("*/copies/*-*"))
+    return sorted(directory.glob("*/store/files/*-*"))
 
 
 def failing(number: int) -> Callable[..., None]:
@@ -94,12 +97,15 @@ def failing(number: int) -> Callable[..., None]:
 
 
 @pytest.mark.slow
-def test_copies_in_a_newer_format_are_left_alone(blocking: Client, tmp_path: Path) -> None:
-    blocking.get("k")
+def test_copies_in_a_newer_format_are_left_alone(
+    blocking: Client, triple: ServedCluster, tmp_path: Path
+) -> None:
+    with Client(triple.address, disk_cache=tmp_path, timeout=WAIT_S) as earlier:
+        earlier.get("k")
     (copy,) = files_in(tmp_path)
     copy.unlink()
     copy.write_text("in a new format")
-    copy.with_name("formats").write_text('{"parts": 99}')
+    copy.parent.with_name("formats").write_text('{"parts": 99}')
     assert blocking.get("k") == LARGE
     blocking.set("k", OTHER)
     assert blocking.get("k") == OTHER
@@ -164,12 +170,13 @@ def test_arrays_are_private_outlive_the_file_and_hold_no_descriptor(
     arrays = [blocking.get("k") for _ in range(3)]
     arrays[0] += 1
     assert (blocking.get("k") == ARRAY).all()
+    [copy] = files_in(tmp_path)
     shutil.rmtree(tmp_path)
     assert [(array - ARRAY).max() for array in arrays] == [1, 0, 0]
-    assert not [fd for fd in Path("/proc/self/fd").iterdir() if tmp_path in fd.resolve().parents]
-    assert Path("/proc/self/maps").read_text().count(str(tmp_path)) == 3
+    assert not [fd for fd in Path("/proc/self/fd").iterdir() if str(copy) in str(fd.resolve())]
+    assert Path("/proc/self/maps").read_text().count(str(copy)) == 3
     arrays.clear()
-    assert str(tmp_path) not in Path("/proc/self/maps").read_text()
+    assert str(copy) not in Path("/proc/self/maps").read_text()
 
 
 @pytest.mark.slow
@@ -207,12 +214,12 @@ def test_an_older_kernel_finds_a_bad_sector_by_reading(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("call", ["mkdir", "listdir", "pwrite", "rename"])
+@pytest.mark.parametrize("call", ["mkdir", "listdir", "pwrite", "pwritev", "rename"])
 def test_reads_go_to_the_cluster_while_the_directory_fails(
     blocking: Client, tmp_path: Path, call: str
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(os, call, failing(errno.ENOSPC))
+        patch.setattr(os, call, failing(errno.ENOSPC), raising=False)
         assert blocking.get("k") == LARGE
     assert (files_in(tmp_path), blocking.stats().swallowed) == ([], FAILED_ONCE)
     assert (blocking.get("k"), len(files_in(tmp_path))) == (LARGE, 1)
@@ -260,7 +267,7 @@ def test_more_reads_than_there_are_threads_for_files_take_turns(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["copies", "copies/formats.new"])
+@pytest.mark.parametrize("name", ["copies", "store", "store.new/formats.new"])
 def test_a_link_in_the_directory_is_not_followed(
     blocking: Client, tmp_path: Path, name: str
 ) -> None:
@@ -277,7 +284,7 @@ def test_a_directory_that_others_can_enter_is_not_used(
     blocking: Client, tmp_path: Path, downloads: list[bytes], caplog: pytest.LogCaptureFixture
 ) -> None:
     blocking.get("k")
-    files_in(tmp_path)[0].parents[1].chmod(0o777)
+    files_in(tmp_path)[0].parents[2].chmod(0o777)
     assert (blocking.get("k"), len(downloads)) == (LARGE, 2)
     assert "accessible to other users" in caplog.text
 
@@ -286,7 +293,7 @@ def test_a_directory_that_others_can_enter_is_not_used(
 def test_a_loop_over_more_than_fits_stays_within_the_size_and_still_hits(
     blocking: Client, tmp_path: Path, downloads: list[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(disk_cache, "SystemRandom", lambda: Random(len(downloads)))
+    monkeypatch.setattr(copy_store, "SystemRandom", lambda: Random(len(downloads)))
     blocking.set_many(dict.fromkeys(keys := [*"abcdefghijk"], LARGE))
     for key in keys * 5:
         assert blocking.get(key) == LARGE
@@ -307,7 +314,12 @@ def test_copies_make_way_before_the_file_system_is_full(
 ) -> None:
     blocking.set("j", OTHER)
     blocking.get("k")
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=2**40, free=2**30))
+
+    def usage(_path: Path) -> SimpleNamespace:  # with room for one copy
+        used_bytes = sum(path.stat().st_size for path in files_in(tmp_path))
+        return SimpleNamespace(total=2**40, free=2**30 + 150_000 - used_bytes)
+
+    monkeypatch.setattr(shutil, "disk_usage", usage)
     assert blocking.get("j") == OTHER
     assert [path.read_bytes()[:100] for path in files_in(tmp_path)] == [OTHER[:100]]
 
@@ -316,9 +328,11 @@ def test_copies_make_way_before_the_file_system_is_full(
 def test_the_download_of_a_dead_process_is_removed_and_other_files_stay(
     blocking: Client, tmp_path: Path
 ) -> None:
-    blocking.get("k")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(copy_store.CopyStore, "add_entry", lambda *_: None)
+        blocking.get("k")
     (path,) = files_in(tmp_path)
-    path.rename(f"{path}.part")
+    path.with_name(path.name.replace("0.part", "writing")).touch()
     (other := path.with_name("x-notes")).touch()
     assert (blocking.get("k"), files_in(tmp_path)) == (LARGE, [path, other])
 
@@ -334,7 +348,7 @@ def test_eight_readers_fetch_a_value_once(blocking: Client, downloads: list[byte
 def test_a_stopped_download_delays_one_read_only(
     blocking: Client, tmp_path: Path, stall: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(disk_cache, "STALLED_TIMEOUTS", 0)
+    monkeypatch.setattr(copies, "STALLED_TIMEOUTS", 0)
     with ThreadPoolExecutor(1) as pool:
         stopped = pool.submit(blocking.get, "k")
         assert stall.begun.wait(WAIT_S)
@@ -374,10 +388,54 @@ def test_a_wrong_argument_is_named(wrong: dict[str, Any]) -> None:
 def test_the_file_of_a_reader_that_died_while_allocating_it_takes_no_room(
     blocking: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(engine, "MIN_SWEEP_INTERVAL_S", 0)
+    monkeypatch.setattr(engine, "SWEEP_INTERVAL_FACTOR", 0)
     blocking.get("k")
-    (left := next(tmp_path.glob("*/copies")) / "new").touch()
+    (left := files_in(tmp_path)[0].with_name(f"{'0' * 32}-0.part")).touch()
     blocking.set("k", OTHER)
     usage = shutil.disk_usage(tmp_path)
     full = usage._replace(free=0)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: full if left.exists() else usage)
     assert (blocking.get("k"), blocking.stats().swallowed) == (OTHER, {})
+
+
+@pytest.mark.parametrize("word", ["false", "0", "OFF"])
+def test_a_variable_or_a_url_turns_copies_off_also_for_unpickled_clients(
+    word: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TIERCLUSTER_DISK_CACHE", word)
+    for client in Client.from_env(), Client.from_url(f"tier://127.0.0.1?disk_cache={word}"):
+        with client, pickle.loads(pickle.dumps(client)) as other:
+            assert api_of(client).options.disk_cache is api_of(other).options.disk_cache is None
+
+
+def test_a_word_for_on_is_not_taken_for_a_directory() -> None:
+    with pytest.raises(ValueError, match="disk_cache cannot be 'on'"):
+        Client.from_url("tier://127.0.0.1?disk_cache=on")
+
+
+def test_the_folder_of_an_earlier_release_is_removed_once(blocking: Client, tmp_path: Path) -> None:
+    (home := tmp_path / f"tiercluster-{os.geteuid()}").mkdir(0o700)
+    old_copy = home / "copies" / f"{'0' * 32}-{'0' * 32}-5"
+    for value, is_left in (LARGE, False), (OTHER, True):
+        old_copy.parent.mkdir()
+        old_copy.write_bytes(b"value")
+        blocking.set("k", value)
+        assert (blocking.get("k"), old_copy.parent.exists()) == (value, is_left)
+
+
+@pytest.mark.parametrize("value", [LARGE * 9, LARGE[:1000] * 900], ids=["plain", "compressed"])
+def test_a_value_is_never_in_memory_as_a_whole(
+    blocking: Client, downloads: list[bytes], monkeypatch: pytest.MonkeyPatch, value: bytes
+) -> None:
+    def allocate(size_bytes: int) -> bytearray:
+        assert size_bytes < len(value) / 10
+        return bytearray(size_bytes)
+
+    blocking.set("k", value)
+    monkeypatch.setattr(copies, "allocate_writable", allocate)
+    monkeypatch.setattr(Download, "whole", None)
+    for _ in range(2):
+        with blocking.open("k") as file:
+            assert file.read() == value
+    assert (len(downloads), blocking.stats().errors) == (1, 0)

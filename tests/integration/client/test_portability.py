@@ -104,13 +104,13 @@ def test_a_copy_on_disk_is_replaced_while_it_is_mapped(store: StoreUnderTest, pl
     with store.client(disk_cache=place) as cache:
         cache.set("array", ALL_BYTES)
         old = cache.get("array")
-        [copy] = place.glob("*/copies/*-*")
+        [copy] = place.rglob("*.part")
         os.utime(copy, (10**9, 10**9))
         assert np.array_equal(cache.get("array"), old)
         assert copy.stat().st_mtime > 10**9
         cache.set("array", ALL_BYTES + 1)
         assert np.array_equal(cache.get("array"), ALL_BYTES + 1)
-        assert set(place.glob("*/copies/*-*")) - {copy}
+        assert set(place.rglob("*.part")) - {copy}
 
 
 def test_a_damaged_local_cache_begins_anew(place: Path) -> None:

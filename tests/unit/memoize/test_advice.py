@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import re
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -17,9 +16,7 @@ from tests.harness.memory_node import Memory
 from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.projects import Project, fill
 from tests.harness.served_cluster import ServedCluster
-from tests.harness.small_parts import small_parts
 from tiercluster import Client, constant
-from tiercluster.common.clock import monotonic
 from tiercluster.common.recent import Recent
 from tiercluster.memoize import caveats
 from tiercluster.memoize.calls import history
@@ -438,24 +435,6 @@ def test_constant_ends_a_warning_about_slow_checks(
     constant(machine.app.TABLE)
     runs_of_process()
     assert (runs_of_process(), caplog.messages) == (0, [])
-
-
-def test_disk_cache_ends_the_warning_about_a_slow_download(
-    machine: Machine, served: ServedCluster, tmp_path: Path, caplog: Log
-) -> None:
-    def runs_with(copies: Path | None) -> int:
-        with (
-            small_parts(10_000),
-            Client(served.address, timeout=WAIT_TIMEOUT_S, disk_cache=copies) as client,
-            Patch.context() as patch,
-        ):
-            patch.setattr(caveats, "_logged", Recent(caveats.MAX_REMEMBERED))
-            patch.setattr("tiercluster.calls.api.monotonic", itertools.count(monotonic()).__next__)
-            f = client.cached(untracked=["machine"])(machine.app.f)
-            return machine.runs_in(2, f, Random(1).randbytes(100_000))
-
-    assert (runs_with(None), advised(caplog)) == (1, {"disk_cache"})
-    assert (runs_with(tmp_path / "copies"), caplog.messages) == (0, [])
 
 
 def test_a_fixed_duration_ends_the_warning_about_a_lost_lock(

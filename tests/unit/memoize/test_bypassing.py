@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from functools import partial
 from pathlib import Path
-from random import Random
 from typing import Any
 
 import pytest
 
 from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
-from tests.harness.small_parts import small_parts
-from tiercluster import AsyncClient, Client, cached_refresh, local
-from tiercluster.common.clock import monotonic
+from tiercluster import AsyncClient, Client, cached_refresh
 from tiercluster.common.event_loops import FREE_TURNS
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.calls import bypassing
@@ -237,31 +233,3 @@ def test_a_batch_is_judged_as_a_whole(
     f = cache.batched(**machine.options)(machine.app.f)
     assert machine.runs_in(JUDGED, f, [5, 6, 7], seconds) == 1
     assert machine.runs_in(2, f, [5, 6, 7], seconds) == runs
-
-
-@pytest.mark.parametrize(
-    ("kind", "run_s", "hints"),
-    [("cluster", 0.005, 1), ("cluster", 2.0, 0), ("disk_cache", 0.005, 0), ("local", 0.005, 0)],
-)
-def test_a_slow_download_names_the_disk_cache_where_that_would_help(
-    machine: Machine,
-    served: ServedCluster,
-    tmp_path: Path,
-    caplog: Log,
-    kind: str,
-    run_s: float,
-    hints: int,
-) -> None:
-    copies = tmp_path / "copies" if kind == "disk_cache" else None
-    connect = partial(Client, served.address, namespace=kind, timeout=WAIT_TIMEOUT_S)
-    machine.check_s = 0.0
-    with (
-        small_parts(10_000),
-        local(tmp_path / "store") if kind == "local" else connect(disk_cache=copies) as client,
-        Patch.context() as patch,
-    ):
-        patch.setattr("tiercluster.calls.api.monotonic", itertools.count(monotonic()).__next__)
-        f = client.cached(**machine.options)(machine.app.f)
-        assert machine.runs_in(3, f, Random(1).randbytes(100_000), run_s) == 1
-    assert caplog.text.count("1.0 s, and running it takes 5 ms. Pass disk_cache=") == hints
-    assert len(caplog.messages) == hints

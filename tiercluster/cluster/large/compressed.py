@@ -10,7 +10,7 @@ hold which bytes of the original value. Members send the stored bytes only in wh
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -29,7 +29,7 @@ from tiercluster.values.headroom import RESERVE_BYTES, ShortOfMemory, require_me
 from tiercluster.values.pieces import Piece
 from tiercluster.values.sections import Buffer
 
-from .download import Download
+from .download import Download, Fill
 from .transfer import MAX_CHANNELS, TransferContext
 from .upload import Upload
 
@@ -132,16 +132,18 @@ class DecompressingDownload(Download):
         # Frames do not end with pieces, so the next read usually begins within the latest piece.
         self._latest_piece: _StoredPiece | None = None
 
-    def whole(self, is_writable: bool) -> Procedure[Buffer]:
+    def whole(self, is_writable: bool, fill: Fill | None = None) -> Procedure[Buffer]:
         """Return the whole value, or raise SerializationError if it would not fit into memory."""
         try:
             if self.manifest.value_bytes > RESERVE_BYTES:  # The check takes about a millisecond.
                 require_memory(self.manifest.value_bytes)
         except ShortOfMemory as error:
             raise SerializationError(f"the stored value cannot be loaded: {error}") from None
-        return (yield from super().whole(is_writable))
+        return (yield from super().whole(is_writable, fill))
 
-    def read(self, offset: int, into: memoryview) -> Procedure[None]:
+    def read(
+        self, offset: int, into: memoryview, on_filled: Callable[[int], None] | None = None
+    ) -> Procedure[None]:
         """Fill ``into`` with the decompressed value's bytes, starting at ``offset``.
 
         Raises:
@@ -161,7 +163,7 @@ class DecompressingDownload(Download):
         frames_start = frames_range.start - download_range.start
         frames_end = frames_start + len(frames_range)
 
-        decompressor = Decompressor(buffer[frames_start:frames_end], into)
+        decompressor = Decompressor(buffer[frames_start:frames_end], into, on_filled)
         try:
             decompressor.start(compression.helper_count(len(into)))
             yield from self._fetch_frames(download_range, buffer, frames_start, decompressor)

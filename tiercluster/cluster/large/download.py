@@ -45,6 +45,8 @@ from .transfer import MAX_CHANNELS, PartTransfer, Transfer, TransferContext
 KEEP_S = 1.0  # how often the nodes are reminded to keep the parts of a value being read
 REPORTED_BYTES = 2**17  # how often a reader that follows a download is told about its progress
 
+type Fill = Callable[[memoryview], Procedure[None]]
+
 GONE = "the value was overwritten, deleted or lost while it was being read"
 _ENDS_ATTEMPT = PartState.READY, PartState.FAILED  # after any other answer the next member is asked
 
@@ -214,12 +216,15 @@ class Download:
             with suppress(TierclusterError):  # the parts still needed may be on other nodes
                 yield from self.check()
 
-    def whole(self, is_writable: bool) -> Procedure[Buffer]:
-        """Download the whole value, as bytes or as a writable buffer that can back arrays."""
+    def whole(self, is_writable: bool, fill: Fill | None = None) -> Procedure[Buffer]:
+        """Download the whole value, as bytes or as a writable buffer that can back arrays.
+
+        ``fill``, if given, is called with the new buffer, and must `read` the value into it.
+        """
         yield from self.check()
 
         size_bytes = self.manifest.value_bytes
-        read_from_start = partial(self.read, 0)
+        read_from_start = fill or partial(self.read, 0)
         try:
             return (
                 yield from fill_new_buffer(size_bytes, read_from_start, is_writable=is_writable)
@@ -233,12 +238,16 @@ class Download:
                 raise PartGone(GONE) from None
             raise
 
-    def read(self, offset: int, into: memoryview) -> Procedure[None]:
+    def read(
+        self, offset: int, into: memoryview, on_filled: Callable[[int], None] | None = None
+    ) -> Procedure[None]:
         """Fill the buffer with the value's bytes from ``offset`` on.
 
         The range must begin at a multiple of 1 MiB, and end at one or at the end of the value.
+        ``on_filled`` is called from any thread with a number of bytes at the start of the buffer
+        that are complete. Those numbers may come out of order.
         """
-        return self.read_stored(offset, into)
+        return self.read_stored(offset, into, on_filled)
 
     def read_stored(
         self, offset: int, into: memoryview, on_arrival: Callable[[int], None] | None = None

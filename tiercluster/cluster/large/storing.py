@@ -35,7 +35,9 @@ def _store(
     Some values go to files only for speed. If the disks do not take such a value, it is stored as
     an ordinary entry instead.
     """
-    upload = Upload(context, encoded_key, value.metadata, may_be_entry=value.may_be_entry)
+    upload = Upload(
+        context, encoded_key, value.metadata, may_be_entry=value.may_be_entry, id=value.id
+    )
     try:
         if value.may_be_entry and context.uploads.has_stalled:
             raise NotKept(NO_DISK)

@@ -169,7 +169,7 @@ class Upload:
 
     ``pause_s`` is the longest time that the caller may take between two method calls.
     ``may_be_entry`` says that the caller can store the value as an entry instead, so that a slow
-    disk is not worth waiting for.
+    disk is not worth waiting for. ``id`` is a new `value_id`, if the caller has to know it.
 
     The methods raise ValueTooLarge if the cluster's disks are too small, and `NotKept` if the disks
     have not kept all parts. After any error the upload cannot be continued.
@@ -185,12 +185,13 @@ class Upload:
         pause_s: float = 0.0,
         *,
         may_be_entry: bool = False,
+        id: bytes | None = None,
     ) -> None:
         self._context = context
         self._can_store_inline = may_be_entry
         self._key = encoded_key
         self._metadata = metadata
-        self._id = value_id(encoded_key, os.urandom(ID_BYTES))
+        self._id = id or value_id(encoded_key, os.urandom(ID_BYTES))
 
         # The lease stops the nodes from removing the parts before the manifest is stored.
         self._lease_key = lease_key(self._id, encoded_key)

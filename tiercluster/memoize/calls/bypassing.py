@@ -23,7 +23,7 @@ from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.catalog import BypassLimits, Catalog
 from tiercluster.memoize.catalog.records import Record
 from tiercluster.memoize.catalog.reports import format_duration
-from tiercluster.memoize.caveats import Caveat, Caveats
+from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.inputs.watching import is_watched
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.default_keys import CODE, FILES, DefaultKeys
@@ -41,7 +41,6 @@ _BYPASS_WARNING = (
 )
 _SLOWER_WARNING = "is slower with the cache: {}"
 _BLOCKING_WARNING = "blocks the event loop at each call: {}"
-_DOWNLOAD_WARNING = "is slower to download than to run: {}"
 _REMEDY_FOR_VALUE = "If that value never changes, wrap it in tiercluster.constant()"
 _REMEDY_FOR_CODE_OR_FILES = (
     "Make the function depend on less code or fewer files, or cache its caller instead"
@@ -367,15 +366,3 @@ def _run_time(elapsed_s: float, busy_s: float | None) -> RunTime:
 def _recorded_run_time(record: Record, item_count: int = 1) -> RunTime:
     run = _run_time(record.cost_s, record.busy_s)
     return run._replace(seconds=run.seconds * item_count)
-
-
-def warn_about_slow_download(caveats: Caveats, download_s: float, cost_s: float) -> None:
-    """Recommend ``disk_cache`` if a large result took longer to download than to compute."""
-    is_slow = download_s > max(cost_s, SLOW_CHECK_S)
-    if is_slow and not switches.is_strict() and caveats.is_first_mention(_DOWNLOAD_WARNING):
-        times = (
-            f"downloading its result takes {format_duration(download_s)}, and running it takes "
-            f"{format_duration(cost_s)}"
-        )
-        remedy = "Pass disk_cache= to the client, to keep large results on this machine"
-        caveats.add(Caveat(_DOWNLOAD_WARNING, times, remedy))
