@@ -18,12 +18,14 @@ While the function runs:
     executed_code  sees which of the user's functions run
     watching       collects that for each run
     earlier_runs   remembers the settings that a library has read only once
+    kept_files     remembers the files that a library has found by itself, and may keep
     seeds          detects that a global random generator was seeded
     workers        detects worker processes, which cannot be watched
 
 After the run:
 
     native_readers tells whether the run may have read files unseen
+    worker_inputs  finds the source files that its workers import
     value_strings  finds the strings in its arguments and variables
     named_files    finds the files that those strings name, which native code may read unseen
     name_index     does the same for the many strings of a table or a text
