@@ -94,8 +94,6 @@ def add_bounded[T](items: frozenset[T], new_item: T) -> frozenset[T]:
 # The environment variables that libraries have read and may keep as settings: endpoints, models,
 # tokens, and any others that may affect a result.
 LIBRARY_VARIABLES: Final = InputsByCaller[str]()
-# The settings files that libraries have read or looked for.
-SETTINGS_FILES: Final = InputsByCaller[str]()
 # The functions that have connected to a server. Their later requests may reuse the connection.
 CONNECTIONS: Final = InputsByCaller[bool]()
 

@@ -26,7 +26,7 @@ from tiercluster.memoize.code.origins import is_in_library, is_user_frame
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.platforms.paths import os_path, slashed
 
-from . import environment, files, watching
+from . import environment, files, kept_files, watching
 from .callers import (
     find_caller,
     find_caller_for_file,
@@ -35,7 +35,7 @@ from .callers import (
     outermost_standard_function,
     outermost_standard_package,
 )
-from .earlier_runs import CONNECTIONS, LIBRARY_VARIABLES, SETTINGS_FILES
+from .earlier_runs import CONNECTIONS, LIBRARY_VARIABLES
 from .files import Listing
 from .library_variables import may_affect_result
 from .reader_calls import READER
@@ -153,19 +153,13 @@ def _skip_data_loader(frame: FrameType) -> FrameType | None:
 def _record_file_read(watch: Watch, frame: FrameType, name: str, caller: Caller) -> None:
     """Record that a running cached function reads a file, and who may keep the file's data."""
     watch.record_read(name, caller)
-    _remember_if_settings(frame, name, caller)
+    kept_files.remember(frame, name, caller, watch)
 
     # Note which of the user's functions are running, in case one keeps the data.
     watch.record_readers(name, caller, _user_code_on_stack(frame))
 
     if watch.read_listener is not None:  # It tracks what plugins read as they load.
         watch.read_listener.on_file_read(frame, os_path.abspath(name))
-
-
-def _remember_if_settings(frame: FrameType, name: str, caller: Caller) -> None:
-    """Remember a library's settings file for later runs, since it may be read only once."""
-    if caller is Caller.LIBRARY and files.is_settings_file(slashed(name)):
-        SETTINGS_FILES.remember(frame, slashed(name), for_library=True)
 
 
 @handles("sqlite3.connect")
@@ -180,6 +174,7 @@ def _on_sqlite_connect(frame: FrameType, database: Any) -> None:
 
     for watch in watches_of_file(name):  # one for each cached function that is running
         watch.record_read(name, caller, is_database=True)
+        kept_files.remember(frame, name, caller, watch)
         watch.record_readers(name, caller, _user_code_on_stack(frame))
 
 
@@ -327,7 +322,7 @@ def _record_missing_path(frame: FrameType, name: str, dir_fd: int | None) -> Non
 
     for watch in watches_of_file(path):
         watch.record_missing(path, caller)
-        _remember_if_settings(frame, path, caller)
+        kept_files.remember(frame, path, caller, watch)
 
 
 def _is_irrelevant_lookup(frame: FrameType, name: str) -> bool:

@@ -23,7 +23,7 @@ from tiercluster.memoize.code.libraries import library_version, may_use
 from tiercluster.memoize.code.origins import globals_in, is_user_frame
 from tiercluster.platforms.paths import os_path
 
-from . import events, files
+from . import files
 from .callers import CodeRole, role_of
 from .file_changes import is_edited_since
 from .named_files import CallStrings
@@ -55,23 +55,20 @@ _kept: dict[str, _KeptFile] = {}  # by path
 # --- while a function runs ------------------------------------------------------------------------
 
 
-@events.handles("open", "sqlite3.connect")
-def _on_open(frame: FrameType, name: Any, *options: object) -> None:
-    """Remember a file that `events` has just recorded, if a library has found it by itself.
+def remember(frame: FrameType, file_name: str, caller: Caller, watch: Watch) -> None:
+    """Remember a file that a run has just opened or looked for, if a library found it by itself.
 
     This cannot wait for the end of the run, since the library keeps the file even if the run fails.
     """
-    watch = innermost_watch()
-    if watch is None or not watch.read:
+    if caller is Caller.USER or watch is not innermost_watch():
         return
-    file_name = os.fsdecode(name).removeprefix("file:").partition("?")[0]  # SQLite takes a URI
     if _is_software(os_path.abspath(file_name), watch) or _is_cache_entry(file_name, watch):
         return
 
     path = os_path.realpath(file_name)
-    read = watch.read.get(path)
+    read = watch.read.get(path) or FileRead(os_path.abspath(file_name), None, caller)
     earlier = _kept.get(path)
-    if read is None or (earlier is None and len(_kept) > MAX_WATCHED):
+    if earlier is None and len(_kept) > MAX_WATCHED:
         return
     users = _find_users(frame, os_path.abspath(file_name))
     if not users:

@@ -29,7 +29,6 @@ from tiercluster.platforms.paths import HOME_VARIABLE, NATIVE_TESTS, is_remote, 
 from tiercluster.platforms.portable import system
 
 from . import databases, environment, file_hashes, files, library_variables, secret_hashes
-from .earlier_runs import SETTINGS_FILES
 from .file_rules import FileInput, FileRules
 from .files import ABSENT, is_specific_path, path_and_parents
 from .input_checks import InputChecker
@@ -92,7 +91,6 @@ class Recording:
         self._checker = checker
         self._files_in_key = files_in_key
 
-        self._recall_settings_files()
         self._outdated_in_libraries = record_kept_files(watch, strings)
         self._workers = WorkerInputs(watch, strings)
 
@@ -101,11 +99,6 @@ class Recording:
         self._path_of = self._rules.changes.path_of
         self._file_states: dict[str, bytes] = {}  # by absolute name
         self.hidden_inputs: list[HiddenInput] = []
-
-    def _recall_settings_files(self) -> None:
-        """Count the libraries' settings files as read, since only the first run opens them."""
-        for name in SETTINGS_FILES.recall(functions=(), libraries=self._strings.packages):
-            self._watch.record_earlier_read(name, Caller.LIBRARY)
 
     def collect_inputs(self, result: Any, items: Sequence[Any]) -> list[tuple[Input, ...]]:
         """Return the run's inputs with their states. This reads files.
