@@ -107,6 +107,21 @@ def test_copies_of_the_environment_in_two_threads_do_not_make_all_of_it_an_input
     assert app.f.explain()
 
 
+def test_a_model_in_another_folder_for_models_must_not_differ(
+    start: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    app = start("pathlib.Path(os.environ['HF_HOME'], 'hub/tiny/refs/main').read_text()")
+    for revision in ("first", "second"):
+        reference = tmp_path / revision / "hub/tiny/refs/main"
+        reference.parent.mkdir(parents=True)
+        reference.write_text(revision)
+        monkeypatch.setenv("HF_HOME", str(tmp_path / revision))
+        assert app.f() == revision
+
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "empty"))
+    assert app.f.explain()
+
+
 @pytest.mark.parametrize("function", ["unit", "read_once"])
 def test_a_settings_file_of_a_library_is_an_input(start: Any, function: str) -> None:
     settings = Path(".config/meters/config.toml")

@@ -461,6 +461,14 @@ def user_cache_directories() -> list[str]:
     return [os_path.abspath(directory) for directory in directories if directory]
 
 
+def model_directory() -> str:
+    """Return the directory, with a final slash, in which Hugging Face's libraries keep models."""
+    cache = os.environ.get("XDG_CACHE_HOME") or "~/.cache"
+    home = os.environ.get("HF_HOME") or f"{cache}/huggingface"
+    directory = os.environ.get("HF_HUB_CACHE") or f"{home}/hub"
+    return os_path.join(os_path.abspath(os_path.expanduser(directory)), "")
+
+
 def is_specific_path(path: str) -> bool:
     """Return False for a general directory such as the project, ``~``, ``~/.cache`` or ``/tmp``.
 

@@ -89,7 +89,9 @@ class InputChecker(NamedTuple):
         return self.directory_of(recorded.root) + os.fsdecode(recorded.name)
 
     def directory_of(self, root: Root) -> str:
-        """Return the project's or the user's home directory, with a final slash."""
+        """Return the directory that a root stands for here, with a final slash."""
+        if root is Root.MODELS:
+            return files.model_directory()
         return self.project if root is Root.PROJECT else os_path.expanduser("~/")
 
     # --- the option ``untracked`` ---------------------------------------------------------------

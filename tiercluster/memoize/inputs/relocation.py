@@ -18,6 +18,7 @@ from typing import NamedTuple
 from tiercluster.memoize.code.projects import user_home_prefixes
 from tiercluster.platforms.paths import HOME_VARIABLE, os_path
 
+from .files import model_directory
 from .input_checks import InputChecker
 from .named_files import ABSOLUTE_PATH_FUNCTIONS, CallStrings
 from .traces import Root
@@ -46,6 +47,7 @@ class Relocator:
         self._strings = strings
         self._project = checker.project
         self._home_prefixes = user_home_prefixes()
+        self._models = model_directory()
 
     def locations_of(self, name: str) -> Iterator[Location]:
         """Yield each place where a colleague's copy of the project might look for a file.
@@ -53,6 +55,11 @@ class Relocator:
         The colleague has the project and the home directory elsewhere. We do not know which of
         those our function has built the file's path from, so there may be several candidates.
         """
+        # Another ``HF_HOME`` may have another revision of a model.
+        path = self._watch.absolute(name)
+        if path.startswith(self._models):
+            yield Location(Root.MODELS, path.removeprefix(self._models), is_required=False)
+
         if os_path.isabs(name):
             yield from self._locations_of_absolute_path(name)
             return

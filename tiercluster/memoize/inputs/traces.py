@@ -83,6 +83,7 @@ class Root(StrEnum):
     NONE = ""
     PROJECT = "."
     HOME = "~"
+    MODELS = "$HF_HUB_CACHE"  # see `files.model_directory`
 
 
 class InputId(NamedTuple):
