@@ -38,8 +38,8 @@ _TOOL_NAME = "tiercluster"
 _EVENTS = sys.monitoring.events
 # What these modules of Python call only reports on a run.
 _REPORTING_MODULES = ("logging", "warnings", "_py_warnings")
-# What these parts of tiercluster call only hashes or stores the values of an inner cached call.
-_OWN_WORK = (f"{THIS_LIBRARY}memoize/", f"{THIS_LIBRARY}values/")
+# What these parts of tiercluster call only hashes or stores values, or carries out our own steps.
+_OWN_WORK = tuple(f"{THIS_LIBRARY}{part}/" for part in ("memoize", "values", "operations"))
 _OWN_WRAPPERS = f"{THIS_LIBRARY}memoize/inputs/"
 
 _tool_id: int | None = None
