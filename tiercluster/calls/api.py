@@ -147,12 +147,9 @@ class Api:
         unconfirmed: The failed invalidations that are being retried.
         circuit_breaker: Lets cached functions bypass the store during an outage.
         tags: Creates, checks and invalidates the tokens of tags.
-        on_download: If set, it is called after the download of a large value, with the seconds
-            that the download took and the seconds that the value took to compute.
     """
 
     _trace_check: TraceCheck | None = None
-    on_download: Callable[[float, float], None] | None = None
 
     def __init__(
         self,
@@ -185,6 +182,11 @@ class Api:
     @property
     def is_closed(self) -> bool:
         return self.unconfirmed.is_closed
+
+    @property
+    def _serves_function(self) -> bool:
+        """Whether the values are the results of a cached function, which alone have traces."""
+        return self._trace_check is not None
 
     def with_serializer(self, serializer: str | Serializer) -> Api:
         """Return a copy with another serializer."""
@@ -315,7 +317,7 @@ class Api:
             return True
 
         if self.store.wants_compression:
-            # Only larger values are meant for the reader's disk cache, which takes only files.
+            # Only larger values get a copy on the client's machine, and only as files.
             is_small = original_bytes <= self.store.inline_bytes
             return is_small and persists and value.size_bytes <= self.store.file_bytes
 
@@ -516,8 +518,8 @@ class Api:
             read.put(index, entry.data, MANIFEST)
             return True
 
-        started_at = monotonic()
-        download = self.store.download(read, read.keys[index], manifest)
+        key = read.keys[index]
+        download = self.store.download(read, key, manifest, is_result=self._serves_function)
         # Some decoders save a copy by taking over the buffer, which must then be writable.
         is_writable = (
             needs_writable_buffer(manifest.flags, manifest.value_bytes) or self.values.signs
@@ -531,10 +533,6 @@ class Api:
             return True
         except MemoryError:
             raise out_of_memory(manifest.value_bytes) from None
-
-        # Only report values that are too large to arrive with the reply to the read.
-        if self.on_download is not None and not manifest.is_inlined(self.store.inline_bytes):
-            self.on_download(monotonic() - started_at, entry.metadata.cost_s)
 
         data = self.values.with_trace(content, manifest.flags, entry.metadata.trace)
         read.put(index, data, manifest.flags)
@@ -1186,7 +1184,10 @@ class Api:
                     return version
             return (yield from write(mode, encoded_key, manifest, expected=expected))
 
-        return (yield from self.store.store_large(encoded_key, value, store_manifest))
+        storing = self.store.store_large(
+            encoded_key, value, store_manifest, is_result=self._serves_function
+        )
+        return (yield from storing)
 
     def store_if(
         self,

@@ -70,7 +70,7 @@ def test_values_are_compressed_on_disk_and_come_back(
 
     with server.client(namespace=namespace, disk_cache=tmp_path) as reader:
         assert reader.get("parts") == reader.get("parts") == VALUES["parts"]
-    [copy] = tmp_path.rglob("*-*-3*")
+    [copy] = tmp_path.rglob("*.part")
     assert copy.read_bytes().startswith(VALUES["parts"])  # so that it can be mapped
 
 

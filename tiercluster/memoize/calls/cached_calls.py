@@ -84,7 +84,7 @@ from tiercluster.values.serialization import DEFAULT, TTL, Default
 from tiercluster.values.serializers import Serializer, SerializerName
 
 from . import claims
-from .bypassing import KeepReason, PayoffMonitor, payoff_for, warn_about_slow_download
+from .bypassing import KeepReason, PayoffMonitor, payoff_for
 from .call_loader import CallLoader, Decorated, can_key_change, has_default_key
 from .call_log import CallLog, log_uncached_call
 from .claims import Claim
@@ -267,14 +267,9 @@ class CachedCalls:
         self._variants = Variants(self._api, self._keys)
 
     def _with_result_checks(self, api: Api) -> SourceApi:
-        """Return an API that rejects outdated results, and warns if a download is too slow."""
+        """Return an API that rejects outdated results."""
         find_expired = None if self._ttl_s is None else self._trust.find_expired
-        checked_api = SourceApi(api.with_trace_check(self._trust), self.source, find_expired)
-
-        has_no_local_copy = api.store.directory is None and api.options.disk_cache is None
-        if has_no_local_copy:
-            checked_api.on_download = partial(warn_about_slow_download, self.caveats)
-        return checked_api
+        return SourceApi(api.with_trace_check(self._trust), self.source, find_expired)
 
     def _set_up_explanations(self, caching: Caching) -> None:
         is_batched = caching.batching is not None

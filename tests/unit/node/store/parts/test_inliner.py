@@ -191,17 +191,6 @@ def test_a_kept_value_does_not_hide_a_newer_one(three: Nodes, key: str) -> None:
     assert three.get(key) == newer
 
 
-def test_a_disk_cache_is_not_recommended_for_values_that_bypass_it(three: Nodes, key: str) -> None:
-    timed = []
-    three.api.on_download = lambda *times: timed.append(times)
-    three.lose(three.sent_parts()[0], "n1")
-    assert sources(three, key)
-    assert not timed
-    three.set(key, value(2))
-    assert three.get(key)
-    assert timed
-
-
 def test_many_hits_are_told_to_the_replica_in_few_requests(three: Nodes, key: str) -> None:
     three.wait(1.0)
     replicator = three.cluster["n1"].core.engine.parts.replicator
