@@ -144,12 +144,18 @@ class StoreContext:
     hidden_types: tuple[type, ...]
 
     def report_refusal(self, error: TierclusterError) -> Procedure[str]:
-        """Report why the checks after a run have refused its results, and return the reason."""
+        """Report why a run's result cannot be stored, also in listings, and return the reason."""
+        if isinstance(error, NoKey):
+            yield from self.explainer.catalog.record_uncached_call(error.brief)
+        elif not isinstance(error, OUTAGE_ERRORS):
+            # The message may name a file, and so a part of an argument.
+            may_show = self.has_previews or isinstance(error, ChangedArgument)
+            brief = str(error) if may_show else SEE_THE_LOG
+            yield from self.explainer.catalog.record_uncached_call(brief)
+
         if not isinstance(error, HasHiddenInputs):
             return self._log_not_stored(error)
-
         self.keys.caveats.add(Caveat(RUNS_UNCACHED, error.why))
-        yield from self.explainer.catalog.record_uncached_call(error.brief)
         return error.why
 
     def report_not_stored(self, value: Any, error: TierclusterError) -> Outcome:
@@ -538,7 +544,8 @@ class CacheFill:
 
             return (yield from self._encode(index, result))
         except TierclusterError as error:
-            return self._context.report_not_stored(result.value, error)
+            reason = yield from self._context.report_refusal(error)
+            return Outcome(result.value, Status.NOT_STORED, reason)
 
     def _move_claim(self, claim: Claim, changed_call: Call) -> Procedure[Call | None]:
         """Move a claim to the call's new key, after the function wrote files that the key covers.
