@@ -152,3 +152,34 @@ def test_an_edit_to_the_docstring_of_an_item_is_noticed(project: Project) -> Non
         app = project.load(TOOLS, text=text)
         assert app.describe([app.weather]) == [text]
         assert app.describe.explain([app.weather])
+
+
+AMOUNTS = {"ada": 2**60 + 1, "bo": 1.5}
+
+
+def amount_array(names: list[str]) -> Any:
+    return numpy.array([AMOUNTS[name] for name in names])
+
+
+def amount_series(names: list[str]) -> Any:
+    return pandas.Series([AMOUNTS[name] for name in names])
+
+
+@pytest.mark.parametrize("function", [amount_array, amount_series])
+def test_a_large_integer_is_not_rounded_by_a_fraction_beside_it(
+    function: Callable[..., Any],
+) -> None:
+    cached = Batched(Memory(), function)
+    cached(["ada", "bo"])
+    assert (cached(["bo"]).tolist(), cached.batches) == ([1.5], [])
+    assert cached(["ada"]).tolist() == [2**60 + 1]
+
+
+def dummies(names: list[str]) -> Any:
+    return pandas.get_dummies(names)
+
+
+def test_a_row_has_no_dummy_column_of_an_earlier_neighbour() -> None:
+    cached = Batched(Memory(), dummies)
+    cached(["ada", "bo"])
+    assert list(cached(["ada"]).columns) == ["ada"]

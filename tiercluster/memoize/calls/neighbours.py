@@ -3,8 +3,8 @@
 A library gives all rows of a result one dtype and one length. So an item's *neighbours*, the other
 items in its batch, can change its row although the function treats each item by itself:
 
-    a missing value    turns integers into floats, which rounds a large ID
-    other labels       become categories of the column, and shift its codes
+    a missing value    turns integers into floats, which rounds a large ID; so does a fraction
+    other labels       become categories of the column, and shift its codes, or become columns
     a longer item      adds padding
 
 Such a row is *dependent*. It is stored, but is a hit only in a call that has all items of its
@@ -25,6 +25,9 @@ from tiercluster.values.keys import Key
 from . import rows
 from .rows import Row
 
+_MAX_EXACT_INTEGER = 2.0**53  # in a float
+_MAX_INTEGER = 2.0**64  # in an array
+_NUMBERING_NAMES = frozenset(("factorize", "get_dummies", "to_dummies"))
 _PADDING_WORD = lazy_pattern(r"(\w*_)?(pad|padded|padding|longest)(_\w*)?")
 
 
@@ -92,7 +95,8 @@ def find_dependent_rows(result: Any, names: set[str]) -> set[int]:
         return set(range(row_count))
 
     dependent = set[int]()
-    for column in _columns_that_may_have_nan(result):
+    for column in _suspect_columns(result):
+        dependent |= {index for index, cell in enumerate(column) if _may_be_rounded(cell)}
         missing = {index for index, cell in enumerate(column) if _is_nan(cell)}
         if not 0 < len(missing) < row_count:
             continue
@@ -109,19 +113,35 @@ def _is_nan(cell: Any) -> bool:
     return type(cell) is float and cell != cell
 
 
-def _columns_that_may_have_nan(result: Any) -> Iterator[list[Any]]:
-    """Yield the columns of a table, an array or a list of records, as lists of Python's values."""
+def _may_be_rounded(cell: Any) -> bool:
+    """Return whether a cell may be an integer that has lost digits by becoming a float."""
+    return type(cell) is float and _MAX_EXACT_INTEGER <= abs(cell) <= _MAX_INTEGER
+
+
+def _find_suspects(table: Any) -> Any:
+    """Return for each column of a float array whether it has a NaN or a huge number."""
+    return ~(abs(table) < _MAX_EXACT_INTEGER).all(axis=0)
+
+
+def _suspect_columns(result: Any) -> Iterator[list[Any]]:
+    """Yield the columns that may have a NaN or a rounded integer, as lists of Python's values."""
     if rows.is_pandas(result):
         frame = result if result.ndim == 2 else result.to_frame()
-        with_missing_values = frame.loc[:, frame.isna().any().to_numpy()]
-        yield from (column.tolist() for _name, column in with_missing_values.items())
+        is_suspect = frame.isna().any().to_numpy(copy=True)
+        is_float = [dtype == "float64" for dtype in frame.dtypes]
+        is_suspect[is_float] |= _find_suspects(frame.loc[:, is_float].to_numpy("float64"))
+        yield from (column.tolist() for _name, column in frame.loc[:, is_suspect].items())
     elif rows.library_of(result) == "numpy" and result.dtype == "float64":
         table = result.reshape(len(result), result[0].size)
-        has_nan = import_module("numpy").isnan(table.__array__()).any(axis=0)
-        yield from table[:, has_nan].T.tolist()
+        yield from table[:, _find_suspects(table.__array__())].T.tolist()
     elif isinstance(result, list | tuple):  # such as ``frame.to_dict("records")``
         if all(type(record) is dict for record in result):
-            names = {name for record in result for name in record if _is_nan(record[name])}
+            names = {
+                name
+                for record in result
+                for name, cell in record.items()
+                if _is_nan(cell) or _may_be_rounded(cell)
+            }
             yield from ([record.get(name) for record in result] for name in names)
         else:
             yield list(result)
@@ -192,9 +212,9 @@ def _are_fractions(values: Sequence[Any]) -> bool:
 
 
 def _may_number_categories(names: set[str]) -> bool:
-    """Return whether code with these names takes the codes out of a categorical of pandas."""
+    """Return whether code with these names turns a batch's labels into codes or columns."""
     takes_codes = "codes" in names and not names.isdisjoint(("cat", "Categorical"))
-    return takes_codes or "factorize" in names
+    return takes_codes or not names.isdisjoint(_NUMBERING_NAMES)
 
 
 def _may_pad(names: set[str]) -> bool:
