@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import duckdb
+import flask
 import pytest
 
 from tests.harness.process import python_output
@@ -55,6 +56,75 @@ def test_each_language_and_time_zone_of_django_has_its_own_result(
     Path("shop.py").write_text(fill(DJANGO))
     assert python_output("shop.py", "en-us").split() == ["Monday-6", "Montag-6", "Monday-21", "hit"]
     assert python_output("shop.py", "fr").split() == ["lundi-6", "Montag-6", "lundi-21", "hit"]
+
+
+DJANGO_PAGES = """
+    import sys
+    import django, tiercluster
+    from django.conf import settings
+    from django.core import signing
+    from django.template.loader import render_to_string
+    from django.templatetags.static import static
+
+    theme = sys.argv[1]
+    backend = "django.template.backends.django.DjangoTemplates"
+    settings.configure(
+        STATIC_URL=f"/{theme}/", SECRET_KEY=theme, TEMPLATES=[{"BACKEND": backend, "DIRS": [theme]}]
+    )
+    django.setup()
+    cached = tiercluster.local("cache").cached(persist=True)
+
+    @cached
+    def page():
+        return render_to_string("page.html") + ""
+
+    @cached
+    def style():
+        return static("a.css")
+
+    @cached
+    def ticket():
+        return signing.Signer().sign("a")
+
+    hits = sum(bool(function.explain()) for function in (page, style, ticket))
+    print(hits, page(), style(), ticket() == signing.Signer().sign("a"))
+"""
+
+
+@pytest.mark.slow
+def test_the_settings_with_which_django_renders_and_signs_are_inputs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("shop.py").write_text(fill(DJANGO_PAGES))
+    for theme in ("light", "dark"):
+        Path(theme).mkdir()
+        Path(theme, "page.html").write_text(theme)
+
+    for theme, hits in (("light", 0), ("dark", 0), ("dark", 3)):
+        assert python_output("shop.py", theme).strip() == f"{hits} {theme} /{theme}/a.css True"
+
+
+@pytest.mark.parametrize("variable", ["g.user", "request.args.user", "session.user"])
+def test_a_template_does_not_show_one_visitor_the_page_of_another(
+    project: Project, variable: str
+) -> None:
+    app = load(
+        project, "import flask", f"return flask.render_template_string('{{{{ {variable} }}}}')"
+    )
+    site = flask.Flask("shop")
+    site.secret_key = "key"
+    for user in ("ann", "bob"):
+        with site.test_request_context(f"/?user={user}"):
+            flask.g.user = flask.session["user"] = user
+            assert app.f() == user
+
+
+def test_a_template_that_reads_only_its_arguments_is_cached(project: Project) -> None:
+    app = load(project, "import flask", "return flask.render_template_string('{{ g }}', g=x)")
+    with flask.Flask("shop").test_request_context():
+        assert app.f(3) == "3"
+        assert app.f.explain(3)
 
 
 def test_a_registered_csv_dialect_is_an_input(project: Project) -> None:

@@ -19,6 +19,7 @@ While the function runs:
     watching       collects that for each run
     earlier_runs   remembers the settings that a library has read only once
     kept_files     remembers the files that a library has found by itself, and may keep
+    template_context  sees the variables that Flask supplies to a template
     seeds          detects that a global random generator was seeded
     workers        detects worker processes, which cannot be watched
 

@@ -35,7 +35,7 @@ from tiercluster.platforms.paths import NATIVE_TESTS
 from tiercluster.platforms.portable import system
 from tiercluster.values.classes import class_named
 
-from . import events, executed_code, job_wrappers, path_wrappers, watching
+from . import events, executed_code, job_wrappers, path_wrappers, template_context, watching
 from .watching import RUNNING, Watch
 
 
@@ -253,7 +253,7 @@ PATCHES: Final = (
 )
 
 # The class, its methods and their wrapper, by module. Importing these modules would take too long,
-# and no pool can exist before the program has imported its module.
+# and no pool or template can exist before the program has imported its module.
 LAZY_PATCHES: Final = {
     "multiprocessing.pool": (
         "Pool",
@@ -272,6 +272,7 @@ LAZY_PATCHES: Final = {
         ("submit",),
         job_wrappers.wrap_process_executor,
     ),
+    "jinja2.runtime": ("Context", ("resolve_or_missing",), template_context.wrap_resolve),
 }
 
 _all_patches = list(PATCHES)

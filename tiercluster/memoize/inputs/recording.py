@@ -28,7 +28,15 @@ from tiercluster.memoize.hidden_inputs import HiddenInput, untracked_option
 from tiercluster.platforms.paths import HOME_VARIABLE, NATIVE_TESTS, is_remote, os_path, slashed
 from tiercluster.platforms.portable import system
 
-from . import databases, environment, file_hashes, files, library_variables, secret_hashes
+from . import (
+    databases,
+    environment,
+    file_hashes,
+    files,
+    library_variables,
+    secret_hashes,
+    template_context,
+)
 from .file_rules import FileInput, FileRules
 from .files import ABSENT, is_specific_path, path_and_parents
 from .input_checks import InputChecker
@@ -649,6 +657,7 @@ class Recording:
         """Yield a reason and a remedy for each group of files whose changes would go unnoticed."""
         yield from self._find_too_many_files()
         yield from self._find_started_programs()
+        yield from template_context.find_hidden_inputs(self._watch)
         yield from self._workers.find_hidden_inputs(self._may_matter_to_workers)
 
         for path, name in sorted(self._outdated_in_libraries.items()):

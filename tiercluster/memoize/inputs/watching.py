@@ -189,6 +189,7 @@ class Watch:
         has_iterated_environment: Whether the run iterated over `os.environ`, as a copy does.
         command_words: The arguments of the programs that the run started, and their words.
         programs: The names of those programs that are not declared, and whose code started each.
+        flask_variables: The names of the variables that Flask has supplied to a template.
         has_workers: Whether worker processes existed during the run. Set after its end.
         receiving_workers: The processes to which the run may have sent work.
         filled_queues: The queues into which the user's code has put items, by id.
@@ -248,6 +249,7 @@ class Watch:
 
         self.command_words: set[str] = set()
         self.programs: dict[str, Caller] = {}
+        self.flask_variables: set[str] = set()
         self.has_workers = False
         self.receiving_workers: set[Any] = set()
         self.filled_queues: dict[int, Any] = {}

@@ -61,6 +61,13 @@ _CURRENT_FIGURE_NAMES = frozenset(("savefig", "gcf", "gca"))
 _NEW_FIGURE_NAMES = frozenset(("figure", "Figure", "subplots", "subplot_mosaic"))
 _DIALECT_NAMES = frozenset(("csv", "read_csv", "read_table"))
 # With these, code runs a query on DuckDB's default connection.
+_DJANGO_PAGE_NAMES = frozenset(
+    (
+        *("render", "render_to_string", "static", "reverse", "reverse_lazy", "resolve_url"),
+        *("date_format", "time_format", "number_format", "localize"),
+    )
+)
+_DJANGO_SIGNING_NAMES = frozenset(("signing", "Signer", "TimestampSigner", "salted_hmac"))
 _DUCKDB_NAMES = frozenset(("duckdb.sql", "duckdb.query", "duckdb.execute", "duckdb.from_query"))
 RELEVANT_NAMES: Final = (
     _TEXT_NAMES
@@ -493,6 +500,10 @@ _GROUPS = (
     _attribute_group("jax", "jax", "config.jax_enable_x64", default=False),
     SettingGroup("fsspec.implementations.memory", _read_memory_files, "fsspec"),
     SettingGroup("django.conf", library_choices.read_django, "django"),
+    SettingGroup("django.conf", library_choices.read_django_pages, "django", _DJANGO_PAGE_NAMES),
+    SettingGroup(
+        "django.conf", library_choices.read_django_secret, "django", _DJANGO_SIGNING_NAMES
+    ),
     SettingGroup("dspy", library_choices.read_dspy, "dspy"),
     SettingGroup("llama_index.core", library_choices.read_llama_index, "llama-index-core"),
     SettingGroup("dask.config", library_choices.read_dask, "dask", {"dask", "xarray"}),

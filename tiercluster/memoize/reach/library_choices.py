@@ -22,6 +22,17 @@ from tiercluster.memoize.inputs.generators import is_in_user_source
 Settings = Mapping[str, Any]  # by the name that ``untracked`` takes
 
 _DJANGO_FORMATS = ("USE_I18N", "USE_TZ", "USE_THOUSAND_SEPARATOR")
+_DJANGO_PAGES = (
+    *("TEMPLATES", "ROOT_URLCONF", "STATIC_URL", "MEDIA_URL", "STORAGES", "FORM_RENDERER"),
+    *(
+        "DATE_FORMAT",
+        "DATETIME_FORMAT",
+        "TIME_FORMAT",
+        "SHORT_DATE_FORMAT",
+        "SHORT_DATETIME_FORMAT",
+    ),
+    *("DECIMAL_SEPARATOR", "THOUSAND_SEPARATOR", "NUMBER_GROUPING", "FORMAT_MODULE_PATH"),
+)
 _MODEL_MODULES = ("dspy.", "llama_index.")
 # These attributes of a model say how it is called and observed, or record its past calls.
 _MODEL_BOOKKEEPING = frozenset(
@@ -65,14 +76,11 @@ class Secret(NamedTuple):
 
 def read_django(conf: Any) -> Settings:
     """Return the active language and time zone, and the settings that switch them on and off."""
+    if not _has_django_settings(conf):
+        return {}
     settings = conf.settings
     defaults = conf.global_settings
-    if not (settings.configured or os.environ.get(conf.ENVIRONMENT_VARIABLE)):
-        return {}
-    try:
-        language = settings.LANGUAGE_CODE
-    except Exception:  # noqa: BLE001 - from the user's settings; the function will get it too
-        return {}
+    language = settings.LANGUAGE_CODE
     zone = settings.TIME_ZONE
 
     # Nothing can have been activated in a module that is not loaded.
@@ -90,6 +98,43 @@ def read_django(conf: Any) -> Settings:
         for name, value in values.items()
         if value != getattr(defaults, name)
     }
+
+
+def read_django_pages(conf: Any) -> Settings:
+    """Return the settings with which Django renders templates and builds URLs."""
+    if not _has_django_settings(conf):
+        return {}
+
+    # As text, a folder does not stand for all its files. Colleagues have the checkout elsewhere.
+    checkout = str(getattr(conf.settings, "BASE_DIR", ""))
+    changed = {}
+    for name in _DJANGO_PAGES:
+        value = getattr(conf.settings, name, None)
+        if value != getattr(conf.global_settings, name, None):
+            changed[f"django.{name}"] = repr(value).replace(checkout, "")
+
+    urls: Any = sys.modules.get("django.urls.base")
+    if hasattr(urls, "get_script_prefix"):
+        if urls.get_script_prefix() != "/":
+            changed["django.script_prefix"] = repr(urls.get_script_prefix())
+        if urls.get_urlconf() not in (None, getattr(conf.settings, "ROOT_URLCONF", None)):
+            changed["django.urlconf"] = repr(urls.get_urlconf())
+    return changed
+
+
+def read_django_secret(conf: Any) -> Settings:
+    """Return the key with which Django signs values."""
+    with suppress(Exception):  # If there is none, the function will get that error too.
+        return {"django.SECRET_KEY": Secret(str(conf.settings.SECRET_KEY))}
+    return {}
+
+
+def _has_django_settings(conf: Any) -> bool:
+    """Load Django's settings if the program has named them, and return whether there are any."""
+    if conf.settings.configured or os.environ.get(conf.ENVIRONMENT_VARIABLE):
+        with suppress(Exception):  # from the user's settings; the function will get it too
+            return hasattr(conf.settings, "LANGUAGE_CODE")
+    return False
 
 
 # --- language models ------------------------------------------------------------------------------
