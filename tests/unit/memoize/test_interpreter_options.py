@@ -23,7 +23,8 @@ imported_by_hooks = []
 def audit(event, arguments):
     frame = sys._getframe(1) if event == "import" else None
     while frame:
-        if frame.f_code.co_filename.endswith("inputs/events.py"):
+        code = frame.f_code
+        if code.co_filename.endswith("inputs/events.py") and code.co_name != "<module>":
             imported_by_hooks.append(arguments[0])
         frame = frame.f_back
 
