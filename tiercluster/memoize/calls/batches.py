@@ -1003,7 +1003,7 @@ class BatchedCalls(CachedCalls):
         cached_rows = rows.select_rows(neighbours.select_usable(values))
         if cached_rows:
             first_hit = next(call for call in calls if call.key in cached_rows)
-            self._count_hits(first_hit, cached_rows.keys(), called_at)
+            self._count_hits(first_hit, cached_rows.keys(), monotonic() - called_at)
         return cached_rows
 
     def _read_own_or_kept_rows(
@@ -1024,7 +1024,7 @@ class BatchedCalls(CachedCalls):
                 hits_by_version[nearest.version].append(nearest)
 
         for hits in hits_by_version.values():
-            self._count_hits(hits[0], [hit.key for hit in hits], called_at)
+            self._count_hits(hits[0], [hit.key for hit in hits], monotonic() - called_at)
             called_at = monotonic()  # The time so far is counted only once.
         return cached_rows
 

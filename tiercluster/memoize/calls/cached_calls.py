@@ -741,14 +741,14 @@ class CachedCalls:
             self._count_miss(call)
 
     def _count_hit(self, call: Call, started_at: float) -> None:
-        self._count_hits(call, [call.key], started_at)
+        self._count_hits(call, [call.key], overhead_s=monotonic() - started_at)
         self._log.hit(call)
 
-    def _count_hits(self, call: Call, keys: Iterable[Key], started_at: float) -> None:
+    def _count_hits(self, call: Call, keys: Iterable[Key], overhead_s: float) -> None:
         """Count hits on results with the code version of ``call``."""
         if self._history is not None:
             self._history.note_hit(call)
-        self._hits.add(self._catalog.keys, call.version, monotonic() - started_at, *keys)
+        self._hits.add(self._catalog.keys, call.version, overhead_s, *keys)
 
         # `prune` must see that the present code is in use, even if it stores no results.
         if call.kept_key is not None:
