@@ -104,6 +104,7 @@ MAKERS: dict[str, Callable[[int], Any]] = {
 }
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("what", MAKERS)
 def test_everyday_arguments_share_a_key_only_if_they_are_alike(what: str) -> None:
     keys = FunctionKeys(lambda x: x, None, (), None)

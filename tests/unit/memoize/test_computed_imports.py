@@ -97,6 +97,7 @@ def test_a_module_counts_that_was_imported_before_the_call(project: Project) -> 
         assert app.f() == 10 + n
 
 
+@pytest.mark.slow
 def test_what_a_module_reads_during_its_import_counts(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -110,6 +111,7 @@ def test_what_a_module_reads_during_its_import_counts(
         assert (app.f(0), app.f(1)) == (10 + n, 11 + n)
 
 
+@pytest.mark.slow
 def test_a_plugin_counts_that_was_loaded_for_another_function(project: Project) -> None:
     program = """
         import functools, importlib.util, os
@@ -421,6 +423,7 @@ NET = """
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("decorator", ["", "@functools.cache"])
 def test_a_class_counts_that_a_library_finds_in_the_script(
     project: Project, monkeypatch: pytest.MonkeyPatch, caplog: Log, decorator: str
@@ -714,6 +717,7 @@ def test_a_variable_counts_that_only_a_plugin_reads(
     assert caplog.messages == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lookup", "argument"),
     [
@@ -741,6 +745,7 @@ def test_a_variable_counts_in_a_plugin_that_the_program_has_loaded(
         assert (app.f(argument), len(app.RUNS)) == (n, misses)
 
 
+@pytest.mark.slow
 def test_a_file_counts_only_in_the_functions_of_a_plugin_that_the_call_names(
     project: Project,
 ) -> None:
@@ -757,6 +762,7 @@ def test_a_file_counts_only_in_the_functions_of_a_plugin_that_the_call_names(
             assert (app.f(), len(app.RUNS)) == (read, misses)
 
 
+@pytest.mark.slow
 def test_a_module_is_no_plugin_just_because_a_string_names_it(project: Project) -> None:
     program = """
         import importlib
@@ -778,6 +784,7 @@ def test_a_module_is_no_plugin_just_because_a_string_names_it(project: Project) 
         assert (app.f(), len(app.RUNS)) == ('"model"', misses)
 
 
+@pytest.mark.slow
 def test_what_a_plugin_has_read_for_an_earlier_call_counts(
     project: Project, monkeypatch: pytest.MonkeyPatch, caplog: Log
 ) -> None:
@@ -793,6 +800,7 @@ def test_what_a_plugin_has_read_for_an_earlier_call_counts(
     assert caplog.messages == []
 
 
+@pytest.mark.slow
 def test_an_old_value_in_a_plugins_memo_does_not_outlive_the_process(project: Project) -> None:
     files = {
         "plugin.py": """
@@ -815,6 +823,7 @@ def test_an_old_value_in_a_plugins_memo_does_not_outlive_the_process(project: Pr
         assert app.f() == expected
 
 
+@pytest.mark.slow
 def test_a_loaded_plugin_with_a_composed_name_counts_beside_one_that_a_run_loads(
     project: Project,
 ) -> None:
@@ -833,6 +842,7 @@ def test_a_loaded_plugin_with_a_composed_name_counts_beside_one_that_a_run_loads
         assert (app.f("b"), app.f("a")) == (0, n)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("made", ["lambda n=n: n", "lambda: n"])
 def test_a_value_counts_that_a_plugins_helper_holds(project: Project, made: str) -> None:
     files = {
@@ -918,6 +928,7 @@ def test_a_miss_that_loads_a_plugin_leaves_the_other_results_valid(project: Proj
         assert len(app.RUNS) == 1
 
 
+@pytest.mark.slow
 def test_a_caller_depends_on_the_variables_behind_a_hit(project: Project) -> None:
     program = """
         import importlib

@@ -152,6 +152,7 @@ QUERY_IN_FILE = """
 """
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("name", "query"), [("q.sql", "select sum(a) from sales"), ("q.json", '"a <= @LIMIT"')]
 )

@@ -181,6 +181,7 @@ def test_a_file_that_the_run_tests_for_may_be_read_natively(project: Project) ->
     check_edit_is_noticed(project.load(CONFIGURED, source=source, read=read))
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "make",
     [

@@ -99,6 +99,7 @@ def test_hits_among_many_misses_are_found(memory: Memory) -> None:
     assert computed == [item for item in range(1600) if item not in known]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("verb", ["invalidate", "refresh", "clear"])
 @pytest.mark.parametrize("item", [4, 9])
 def test_an_invalidation_wins_over_a_key_that_was_claimed_ahead(
@@ -162,6 +163,7 @@ def test_rows_with_custom_keys_all_get_records(memory: Memory) -> None:
     assert count_records(batched) == len(ITEMS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", ["invalidate", "refresh"])
 def test_no_step_undoes_the_invalidation_of_a_row_without_a_record(verb: str) -> None:
     for step_count in range(16):

@@ -112,6 +112,7 @@ def library(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     sys.modules.pop("hooks", None)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("form", REGISTRATIONS)
 def test_an_edit_of_registered_code_recomputes_every_call(project: Project, form: str) -> None:
     for rate, runs in [(2, [1, 10]), (2, []), (3, [1, 10])]:

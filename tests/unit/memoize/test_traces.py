@@ -42,6 +42,7 @@ __all__ = ["home"]  # a fixture
 Log, Patch = pytest.LogCaptureFixture, pytest.MonkeyPatch
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "read",
     [
