@@ -254,7 +254,7 @@ PATCHES: Final = (
 
 # The class, its methods and their wrapper, by module. Importing these modules would take too long,
 # and no pool or template can exist before the program has imported its module.
-LAZY_PATCHES: Final = {
+LAZY_PATCHES: Final[dict[str, tuple[str, tuple[str, ...], Callable[[Any], Any]]]] = {
     "multiprocessing.pool": (
         "Pool",
         ("apply_async", "_map_async", "imap", "imap_unordered"),
