@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from importlib.util import resolve_name
-from typing import Any
+from typing import Any, NamedTuple
 
 from .digests import digest_of
 from .libraries import is_library, library_version, read_or_empty
@@ -22,42 +22,60 @@ _Namespace = Mapping[str, Any]
 _NO_GLOBALS: _Namespace = {}
 
 
+class _Definition(NamedTuple):
+    """The hash of the statements that set one global, and the globals that they use."""
+
+    digest: bytes
+    uses: list[tuple[_Namespace, str]]
+
+
 class Assignments:
-    """Reads each of the user's modules at most once."""
+    """Reads each of the user's modules, and each of their globals, at most once."""
 
     def __init__(self) -> None:
         self._statements_by_file: dict[str, dict[str, list[ast.stmt]]] = {}
+        self._definitions: dict[tuple[str | None, str], _Definition] = {}
 
     def hash_origin(self, namespace: _Namespace, name: str) -> bytes:
         """Hash the top-level statements behind a global, and those behind the names in them."""
-        texts = set[str]()
-        seen = set[tuple[int, str]]()
+        digests: dict[tuple[str | None, str], bytes] = {}
         unread = [(namespace, name)]
         while unread:
             namespace, name = unread.pop()
-            if (id(namespace), name) in seen:
+            place = (file_of(namespace), name)
+            if place in digests:
                 continue
-            seen.add((id(namespace), name))
+            if place not in self._definitions:
+                self._definitions[place] = self._read_definition(namespace, name)
+            digests[place] = self._definitions[place].digest
+            unread += self._definitions[place].uses
+        return digest_of(sorted(set(digests.values())))
 
-            for statement in self._statements_of(namespace).get(name, ()):
-                if isinstance(statement, ast.Import | ast.ImportFrom):
-                    module, imported_name = _source_of_import(statement, name, namespace)
-                    package = module.partition(".")[0]
-                    texts.add(f"{module} {imported_name}")
-                    if package in sys.modules and is_library(package):
-                        texts.add(library_version(package).installed)
-                    elif imported_name is not None:
-                        unread.append((_user_globals(sys.modules.get(module)), imported_name))
-                    continue
+    def _read_definition(self, namespace: _Namespace, name: str) -> _Definition:
+        texts = set[str]()
+        uses: list[tuple[_Namespace, str]] = []
+        for statement in self._statements_of(namespace).get(name, ()):
+            if isinstance(statement, ast.Import | ast.ImportFrom):
+                module, imported_name = _source_of_import(statement, name, namespace)
+                package = module.partition(".")[0]
+                texts.add(f"{module} {imported_name}")
+                if package in sys.modules and is_library(package):
+                    texts.add(library_version(package).installed)
+                elif imported_name is not None:
+                    uses.append((_user_globals(sys.modules.get(module)), imported_name))
+                continue
 
-                texts.add(ast.dump(statement))
-                for node in ast.walk(statement):
-                    match node:
-                        case ast.Name(id=used):
-                            unread.append((namespace, used))
-                        case ast.Attribute(value=ast.Name(id=owner), attr=attribute):
-                            unread.append((_user_globals(namespace.get(owner)), attribute))
-        return digest_of(sorted(texts))
+            texts.add(ast.dump(statement))
+            for node in ast.walk(statement):
+                match node:
+                    case ast.Name(id=used):
+                        uses.append((namespace, used))
+                    case ast.Attribute(value=ast.Name(id=owner), attr=attribute):
+                        uses.append((_user_globals(namespace.get(owner)), attribute))
+
+        # Most names are those of local variables, which no top-level statement sets.
+        uses = [(owner, used) for owner, used in uses if used in self._statements_of(owner)]
+        return _Definition(digest_of(sorted(texts)), uses)
 
     def _statements_of(self, namespace: _Namespace) -> dict[str, list[ast.stmt]]:
         """Return a module's top-level statements by the names that they bind or change."""
