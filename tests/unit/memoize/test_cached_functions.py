@@ -239,9 +239,13 @@ def test_a_result_is_not_stored_if_its_arguments_changed_before_the_function_beg
     late.step()
     rates[0] = 2  # by another task, while this one waits for the cluster
     assert finished(late) == 2
-    assert not memory.entries
+
+    def stored() -> list[bytes]:  # apart from the note that lists the function as uncached
+        return [name for name in memory.entries if not name.endswith(b":u")]
+
+    assert not stored()
     assert memory.run(calls.call(([1],), {})) == 1
-    assert bool(memory.entries) == bool(key), "only with a custom key may the function change them"
+    assert bool(stored()) == bool(key), "only with a custom key may the function change them"
 
 
 def test_a_function_may_count_its_calls(memory: Memory) -> None:
