@@ -356,7 +356,9 @@ def test_a_call_with_an_argument_as_long_as_its_items_runs_whole(
 ) -> None:
     f, make = Batched(memory, pairs, size=1), COLUMNS[kind][0]
     for last in "bc":
-        assert (f(["a", last], make([1, 2]), kind), f.sent()) == (["a1", f"{last}2"], [])
+        assert f(["a", last], make([1, 2]), kind) == ["a1", f"{last}2"]
+        # Nothing is read or stored, apart from the note that lists the function as uncached.
+        assert all(key.endswith(b":u") for request in f.sent() for key in request.keys)
     with cached_off():
         assert f(["a", "b"], other=make([1, 2]), kind=kind) == ["a1", "b2"]
     assert f(["a", "b"], make([1, 2]), kind, verb="explain").reason == "bypassed"

@@ -25,6 +25,7 @@ PROGRAM = """
         ("cached", "rows.append(3)", "it modified its argument 'rows'"),
         ("cached", "return threading.Lock()", "lock"),
         ("batched", "return [threading.Lock() for _ in rows]", "lock"),
+        ("batched", "return {'total': 3}", "one row for each item"),
     ],
 )
 def test_a_function_whose_result_is_refused_is_listed(

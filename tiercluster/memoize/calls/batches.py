@@ -720,6 +720,7 @@ class BatchedCalls(CachedCalls):
             return (yield from self._call_item_by_item(batch, mode))
         except Unsplittable as error:
             self.caveats.add(_unsplittable_result_warning(error))
+            yield from self._list_as_uncached("its result does not have one row for each item")
             has_run_on_all_items = error.item_count == len(batch.items)
             if has_run_on_all_items:
                 return error.result
@@ -733,10 +734,12 @@ class BatchedCalls(CachedCalls):
 
         A call without items cannot: only the function knows the type of its empty result.
         """
-        yield from ()  # `ignoring_bugs` takes a generator
         ambiguous_names = self._parameters.find_ambiguous(batch)
         for name in ambiguous_names:
             self.caveats.add(_ambiguous_argument_warning(name))
+        if ambiguous_names:
+            reason = f"{ambiguous_names[0]} is in neither split= nor shared="
+            yield from self._list_as_uncached(reason)
         return bool(batch.items) and not ambiguous_names
 
     def _call_item_by_item(self, batch: Batch, mode: str) -> Procedure[Any]:

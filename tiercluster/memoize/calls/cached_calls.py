@@ -574,8 +574,7 @@ class CachedCalls:
             consequence = "the call ran without the cache"
             self._api.swallowed.note(error, consequence, self._keys.name)
             log_uncached_call(self._keys.name, str(error))
-            store_reason = self._catalog.record_uncached_call("one of its inputs cannot be checked")
-            yield from self._api.circuit_breaker.guard(store_reason)
+            yield from self._list_as_uncached("one of its inputs cannot be checked")
         except SerializationError as error:
             yield from self._report_missing_key(error)
         return None
@@ -596,8 +595,11 @@ class CachedCalls:
         self._warn_about_missing_key(error, call)
         short_reason = error.brief if isinstance(error, NoKey) else "its files cannot be hashed"
         log_uncached_call(self._keys.name, short_reason)
-        store_reason = self._catalog.record_uncached_call(short_reason)
-        yield from self._api.circuit_breaker.guard(store_reason)
+        yield from self._list_as_uncached(short_reason)
+
+    def _list_as_uncached(self, reason: str) -> Procedure[None]:
+        """Store why the function runs without the cache, for the listings."""
+        yield from self._api.circuit_breaker.guard(self._catalog.record_uncached_call(reason))
 
     def _warn_about_missing_key(self, error: SerializationError, call: Call | None) -> None:
         caveat = Caveat(RUNS_UNCACHED, why_uncached(error))
