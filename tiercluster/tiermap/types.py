@@ -30,7 +30,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import cached_property
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 from tiercluster.common.codec import Range, Size
 
@@ -70,6 +70,7 @@ _MAX_NUMBER_TEXT_BYTES = 32
 _NUMBER_BYTES = 9  # the most that a number takes in CBOR
 
 _NODE_ID = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{MAX_NODE_ID_CHARS - 1}}}", re.ASCII)
+_RELEASE = re.compile(r"(\d+)\.(\d+)\.(\d+)", re.ASCII)
 _DOMAIN = re.compile(rf"[A-Za-z0-9._-]{{0,{MAX_ID_BYTES}}}", re.ASCII)
 
 
@@ -389,6 +390,40 @@ class TierRecord:
 # --- Members --------------------------------------------------------------------------------------
 
 
+class Release(NamedTuple):
+    """A version of tiercluster. A later release compares as greater."""
+
+    major: int
+    minor: int
+    patch: int
+
+    def __str__(self) -> str:
+        return f"{self.major}.{self.minor}.{self.patch}"
+
+    @classmethod
+    def parse(cls, version: str) -> Release:
+        """Parse ``0.3.0``, ignoring a suffix such as ``rc1``. Raise ValueError for other text."""
+        numbers = _RELEASE.match(version)
+        if numbers is None:
+            raise ValueError(f"{version[:80]!r} is not a version of tiercluster")
+        return cls(*map(int, numbers.groups()))
+
+
+THIS_RELEASE = Release(0, 3, 0)  # `tiercluster.__version__`, which lower layers cannot import
+# The only release that can share a cluster with this one, and does not name itself.
+_UNNAMED_RELEASE = Release(0, 2, 0)
+
+
+def process_id_for(token: str, release: Release) -> str:
+    """Build the id of a node's process from a unique token and its release: ``abc@0.3.0``.
+
+    The release is not a field of `Member`, because older nodes and clients reject a record with a
+    field that they do not know. They do store and forward the incarnation, whatever its text. So
+    all members keep the same map, and a downgraded node cannot leave its former release behind.
+    """
+    return f"{token}@{release}"
+
+
 def process_of(incarnation: str) -> str:
     """Return the part of an incarnation that identifies the process: ``abc`` for ``abc#2``."""
     return incarnation.partition("#")[0]
@@ -523,6 +558,18 @@ class Member:
         on.
         """
         return process_of(self.incarnation)
+
+    @property
+    def release(self) -> Release | None:
+        """The release with which the member last joined; None if it is newly readmitted."""
+        if self.is_newly_readmitted:
+            return None
+
+        _, _, version = self.process.partition("@")  # see `process_id_for`
+        try:
+            return Release.parse(version)
+        except ValueError:
+            return _UNNAMED_RELEASE
 
     @property
     def machine(self) -> str:
@@ -1054,6 +1101,22 @@ class TierMap:
     def present(self) -> tuple[Member, ...]:
         """Return the members that have not been removed, whether UP or DOWN."""
         return tuple([m for m in self.members if m.state is not NodeState.LEFT])
+
+    @cached_property
+    def newest_release(self) -> Release | None:
+        """Return the latest release among the present members; None if none has joined."""
+        return max((m.release for m in self.present if m.release), default=None)
+
+    def is_upgraded_to(self, release: Release) -> bool:
+        """Return whether every member runs this release or a later one.
+
+        Only then may nodes and clients use what that release has added to the protocol. Members
+        that are DOWN or have yet to join count too, because they can appear at any moment.
+        """
+        have_voters_joined = all(self.member(node) for node, _ in self.raft_voters)
+        if not self.present or not have_voters_joined:
+            return False
+        return all(m.release is not None and m.release >= release for m in self.present)
 
     @cached_property
     def voters(self) -> tuple[Member, ...]:

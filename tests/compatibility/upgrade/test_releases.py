@@ -10,6 +10,7 @@ from hashlib import sha256
 import tiercluster
 from tests import ROOT
 from tiercluster.common.formats import FORMATS, FORMATS_FILE, OLDEST_FORMATS
+from tiercluster.tiermap import THIS_RELEASE, Release
 
 from .releases import HERE, version_of
 from .results import RECOMPUTED
@@ -46,6 +47,10 @@ def test_the_formats_of_all_releases_count_as_readable() -> None:
 def test_this_version_is_not_that_of_an_earlier_release() -> None:
     assert tiercluster.__version__ not in RELEASED_VERSIONS
     assert len(DATED_VERSIONS) == len(set(DATED_VERSIONS))
+
+
+def test_nodes_announce_this_version() -> None:
+    assert Release.parse(tiercluster.__version__) == THIS_RELEASE, "update tiermap/types.py"
 
 
 def test_every_earlier_release_has_its_archives() -> None:

@@ -28,7 +28,7 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.etcd_gateway import EtcdClient, EtcdLocation
 from tiercluster.node.workers.resources import raise_limit
 from tiercluster.platforms.processes import RUNS_NODES, open_file_limit
-from tiercluster.tiermap import LOST, Event, listed
+from tiercluster.tiermap import LOST, THIS_RELEASE, Event, TierMap, listed
 from tiercluster.tiermap.etcd import EtcdError
 
 from .diagnoses import FAIL, OK, WARN, Diagnosis, report
@@ -38,6 +38,7 @@ if RUNS_NODES:
 
 CLOCK_AHEAD_S = 2.0  # an event from further in the future means that clocks differ
 LOSS_SHOWN_S = 7 * 86_400.0  # for how long a loss of values is reported
+MAX_NODES_BEHIND = 12  # that are named, if all are older than this command
 FEW_FILES = 1024
 ENOUGH_FILES = 4096
 DRAIN_FINDINGS = (
@@ -265,6 +266,21 @@ def _query_and_diagnose_cluster(invocation: Invocation, admin: Admin) -> Iterato
     noun = "member" if count == 1 else "members"
     yield Diagnosis(OK, "cluster", f"{tier_map.cluster}, {count} {noun}")
     yield from diagnose_cluster(view, events, time.time())
+    yield from _diagnose_release(tier_map)
+
+
+def _diagnose_release(tier_map: TierMap) -> Iterator[Diagnosis]:
+    """Compare the nodes' release with this command's. Nodes that lag behind others are findings."""
+    newest = tier_map.newest_release
+    if newest is None:
+        return
+
+    if newest < THIS_RELEASE:
+        nodes = listed((machine.name for machine in machines(tier_map)), MAX_NODES_BEHIND)
+        text = f"this machine has tiercluster {THIS_RELEASE}, but {newest} is the latest on {nodes}"
+        yield Diagnosis(WARN, "release", text, "upgrade the nodes before their clients")
+    elif tier_map.is_upgraded_to(newest):
+        yield Diagnosis(OK, "release", f"{newest} on all nodes")
 
 
 def file_limit(limit: int) -> Diagnosis:

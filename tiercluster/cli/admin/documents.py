@@ -54,6 +54,7 @@ def node_document(view: View, member: Member) -> dict[str, Any]:
         "address": member.address,
         "host": member.host,
         "zone": member.zone,
+        "release": str(member.release) if member.release else None,
         "tiers": [tier_document(view, member, record) for record in member.tiers],
     }
 

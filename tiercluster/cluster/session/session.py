@@ -59,6 +59,7 @@ from tiercluster.errors import (
 from tiercluster.operations.interface import ClientClosed, Counts
 from tiercluster.operations.operations import GetOp, Operation, Patience
 from tiercluster.platforms.polling import must_poll
+from tiercluster.tiermap import THIS_RELEASE
 
 from .attempt import TRY_AGAIN, Attempt, RetryBudget, Sent, Subcall
 from .members import HURRIED_RENEW_S, RENEW_S, Members
@@ -737,6 +738,16 @@ class Session:
         """Fail all calls that wait for this member, since the invalid reply may belong to any."""
         self.counts.bad_answers += 1
         problem = f"this client and {link.address} cannot understand each other: {text}"
+
+        # A node of an earlier release reports a newer kind of request as malformed.
+        router = self.feed.router
+        member = router.tier_map.member(link.node or "") if router else None
+        if member and member.release and member.release < THIS_RELEASE:
+            problem += (
+                f"; {member.id} runs tiercluster {member.release}, and this client "
+                f"{THIS_RELEASE}: upgrade the nodes before their clients"
+            )
+
         self._refuse_link(link, protocol_error(problem))
 
     def _refuse_link(self, link: Link, error: TierclusterError) -> None:

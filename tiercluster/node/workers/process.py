@@ -36,12 +36,14 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.platforms.heap import keep_free_pages, return_free_pages, share_one_heap
 from tiercluster.platforms.signals import accept_reloads
 from tiercluster.tiermap import (
+    THIS_RELEASE,
     MapState,
     Member,
     NodeState,
     TierMap,
     Voters,
     first_member_of,
+    process_id_for,
 )
 from tiercluster.tiermap.raft import ConsensusEvent, lock_directory
 
@@ -242,7 +244,7 @@ class Node:
             forget(settings.data)
 
         # Create the workers. Their threads do not run until `start`.
-        process_id = uuid.uuid4().hex
+        process_id = process_id_for(uuid.uuid4().hex, THIS_RELEASE)
         self.inbox: Inbox[MainMessage | ApplicationAdded] = Inbox(INBOX_LIMIT)  # main thread's
         self._saver = MapSaver(settings.data, settings.id, saved_state)
         self.control = ControlWorker(

@@ -80,7 +80,7 @@ def test_status_json_has_the_shape_of_the_contract(run: Run, cluster: StagedClus
     assert document["version"] == cluster.map.version
     assert [node["id"] for node in document["nodes"]] == ["n1", "n2", "n3"]
     node = document["nodes"][1]
-    assert set(node) == {"id", "state", "address", "host", "zone", "tiers"}
+    assert set(node) == {"id", "state", "address", "host", "zone", "release", "tiers"}
     assert [tier["ref"] for tier in node["tiers"]] == ["n2/hot", "n2/warm", "n2/cold"]
     assert set(node["tiers"][0]) == TIER_FIELDS
     assert node["tiers"][0]["hits"] == 30

@@ -104,6 +104,7 @@ class FindingKind(StrEnum):
     INDEX_TOO_LARGE = auto()
     MEMORY_LIMIT = auto()
     OLD_CREDENTIALS = auto()
+    OLD_RELEASE = auto()
     STOPPING = auto()
     DRAINING = auto()
     NODE_DRAINED = auto()
@@ -142,6 +143,7 @@ class Topic(StrEnum):
     VOTERS = "voters"
     MEMORY = "memory of {}"
     CREDENTIALS = "credentials of {}"
+    RELEASE = "release of {}"
     DRAIN = "drain of {}"
     COPIES = "copies of {}"
     SIZES = "sizes of {}"
@@ -206,6 +208,8 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.MEMORY_LIMIT: Rule(Level.WARNING, Topic.MEMORY, is_awaited=False),
     # A rolling restart is one way to reload them.
     FindingKind.OLD_CREDENTIALS: Rule(Level.WARNING, Topic.CREDENTIALS, is_awaited=False),
+    # Only further restarts can complete an upgrade.
+    FindingKind.OLD_RELEASE: Rule(Level.WARNING, Topic.RELEASE, is_awaited=False),
     FindingKind.STOPPING: Rule(Level.NOTE, Topic.NODE),
     FindingKind.DRAINING: Rule(Level.NOTE, Topic.DRAIN),
     FindingKind.NODE_DRAINED: Rule(Level.NOTE, Topic.NODE),
@@ -317,6 +321,7 @@ def findings(view: View) -> list[Finding]:
         *_check_foreign_nodes(view),
         *_check_failure_domains(view.map),
         *_check_voter_count(view),
+        *_check_releases(view.map),
     ]
     for member in view.map.present:
         problems += _check_member(view, member)
@@ -741,6 +746,19 @@ def _advice_on_few_voters(tier_map: TierMap) -> str:
             "give each its own --host"
         )
     return advice
+
+
+def _check_releases(tier_map: TierMap) -> Iterator[Finding]:
+    """Yield a finding for each member that runs an older release than some other member."""
+    newest = tier_map.newest_release
+    if newest is None:
+        return
+
+    advice = f"finish the upgrade: install {newest} and restart the nodes one at a time"
+    for member in tier_map.present:
+        if member.release is not None and member.release < newest:
+            text = f"{member.id} runs tiercluster {member.release}, not yet {newest}"
+            yield Finding(FindingKind.OLD_RELEASE, member.id, text, advice)
 
 
 def _check_raft_configuration(view: View) -> Iterator[Finding]:

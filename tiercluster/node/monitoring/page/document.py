@@ -190,6 +190,7 @@ def _node_fields(view: View, member: Member) -> dict[str, Any]:
         "address": member.address,
         "host": member.host,
         "zone": member.zone,
+        "release": str(member.release) if member.release else None,
         "state": str(member.state),
         "reason": member.reason,
         "answers": has_answered,

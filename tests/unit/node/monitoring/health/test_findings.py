@@ -45,11 +45,12 @@ def view(
     silent: tuple[str, ...] = (),
     raft: str = "h:2",
     hosts: str = "h1 h2 h3",
+    others: dict[str, Any] | None = None,
     **of_map: Any,
 ) -> View:
     """A healthy cluster, but for n2 in the map (``member``) and in its own status (``says``)."""
     members = [Member(n, "h:1", raft, host=h) for n, h in zip(NODES, hosts.split(), strict=True)]
-    members[1] = replace(members[1], **member or {})
+    members = [replace(m, **(member if m.id == "n2" else others) or {}) for m in members]
     statuses = {node: replace(WELL, **all_say or {}) for node in NODES}
     statuses["n2"] = replace(statuses["n2"], **says or {})
     tier_map = TierMap(version=9, members=tuple(members), **{"replicas": 2} | of_map)
@@ -178,6 +179,7 @@ CASES: list[tuple[View, str, bool]] = [
     (view(says={"counters": {"memory_shortage_limit_bytes": 1}}), "memory_limit n2", False),
     (view(says={"counters": {"old_credentials": 3}}), "old_credentials n2", False),
     (view(says={"counters": {"credentials_not_reloaded": 1}}), "old_credentials n2", False),
+    (view({"incarnation": "t#1"}, others={"incarnation": "t@0.3.0#1"}), "old_release n2", False),
     (view(says={"counters": {"dropped_disk_too_slow": 1}}), "dropped n2", False),
     (view(says={"counters": {"dropped_too_large": 1}}), "too_large n2", False),
     (view(says={"replicas": 1, "counters": {"not_persisted": 1}}), "too_large n2", False),
