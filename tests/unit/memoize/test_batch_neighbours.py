@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import datetime
 from typing import Any
 
 import numpy
 import pandas
+import polars
 import pyarrow
 import pytest
 
@@ -183,3 +185,97 @@ def test_a_row_has_no_dummy_column_of_an_earlier_neighbour() -> None:
     cached = Batched(Memory(), dummies)
     cached(["ada", "bo"])
     assert list(cached(["ada"]).columns) == ["ada"]
+
+
+VALUES: dict[str, Any] = {
+    "three": 3,
+    "half": 1.5,
+    "true": True,
+    "x": "x",
+    "long": "longer",
+    "none": None,
+    "unsigned": 2**63 + 5,
+    "negative": -1,
+    "day": datetime(2020, 1, 6),
+    "a": {"a": 1},
+    "b": {"b": 1},
+    "a_half": {"a": 1.5},
+    "empty": [],
+    "ones": [1, 1],
+    "halves": [1, 0.5],
+}
+
+
+def in_frame(names: list[str]) -> Any:
+    return pandas.DataFrame({"value": [VALUES[name] for name in names]})
+
+
+def in_array(names: list[str]) -> Any:
+    return numpy.array([VALUES[name] for name in names])
+
+
+def in_arrow(names: list[str]) -> Any:
+    return pyarrow.table({"value": [VALUES[name] for name in names]})
+
+
+def in_polars(names: list[str]) -> Any:
+    return polars.Series([VALUES[name] for name in names], strict=False)
+
+
+def from_frame(names: list[str]) -> Any:
+    return in_frame(names).to_dict("records")
+
+
+def from_array(names: list[str]) -> Any:
+    return list(in_array(names))
+
+
+def from_arrow(names: list[str]) -> Any:
+    return in_arrow(names).to_pylist()
+
+
+WIDENING_PAIRS = {
+    in_frame: "three+half true+x true+none half+x day+none three+unsigned negative+unsigned",
+    in_array: "three+half true+x three+x x+long three+none ones+halves negative+unsigned",
+    in_arrow: "three+half three+none a+b a+a_half empty+ones ones+halves",
+    in_polars: "three+half true+x true+none a+b empty+ones",
+    from_frame: "three+half three+none",
+    from_array: "three+half true+x",
+    from_arrow: "a+b ones+halves",
+}
+
+
+@pytest.mark.parametrize(
+    ("function", "pair"),
+    [(function, pair) for function, pairs in WIDENING_PAIRS.items() for pair in pairs.split()],
+)
+def test_a_row_does_not_keep_a_type_that_only_its_neighbour_needs(
+    memory: Memory, function: Callable[[list[str]], Any], pair: str
+) -> None:
+    names = pair.split("+")
+    batched = Batched(memory, function)
+    batched(names)
+    assert (describe(batched(names)), batched.batches) == (describe(function(names)), [])
+
+    for name in names:
+        assert describe(batched([name])) == describe(function([name]))
+
+
+def plain_list(names: list[str]) -> Any:
+    return [{"score": 1.0 if name == "three" else 0.5} for name in names]
+
+
+def whole_floats(names: list[str]) -> Any:
+    return numpy.array([float(len(name)) for name in names])
+
+
+@pytest.mark.parametrize(
+    ("function", "name"),
+    [(plain_list, "three"), (whole_floats, "three"), (in_frame, "half"), (in_arrow, "half")],
+)
+def test_a_row_whose_type_no_neighbour_explains_is_a_hit_by_itself(
+    memory: Memory, function: Callable[[list[str]], Any], name: str
+) -> None:
+    batched = Batched(memory, function)
+    batched(["three", "half"])
+    assert (describe(batched([name])), batched.batches) == (describe(function([name])), [])

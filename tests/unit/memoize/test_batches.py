@@ -432,10 +432,11 @@ def test_tables_and_sparse_matrices_come_out_as_from_the_function(
     for items in ([1], [2], [4, 1, 3, 0, 5, 2, 1], [3, 2, 1]):
         assert shown(f(items)) == shown(function(items))
 
-    # pandas has turned the None of item 3 into NaN beside items that the last call lacks.
+    # The None of item 3 has got its type from items that the last call lacks.
     result = function([3, 2])
     has_nan = isinstance(result, pandas.DataFrame | pandas.Series) and result.isna().any(axis=None)
-    assert (f.batches, caplog.messages) == ([[3]] if has_nan else [], [])
+    has_null = isinstance(result, polars.DataFrame | pyarrow.Table)
+    assert (f.batches, caplog.messages) == ([[3]] if has_nan or has_null else [], [])
 
 
 @pytest.mark.parametrize(

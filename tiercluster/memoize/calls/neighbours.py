@@ -3,18 +3,23 @@
 A library gives all rows of a result one dtype and one length. So an item's *neighbours*, the other
 items in its batch, can change its row although the function treats each item by itself:
 
-    a missing value    turns integers into floats, which rounds a large ID; so does a fraction
+    another value      widens the type: 3 becomes 3.0 or "3", and a struct gains a field
     other labels       become categories of the column, and shift its codes, or become columns
     a longer item      adds padding
 
-Such a row is *dependent*. It is stored, but is a hit only in a call that has all items of its
-batch. For that, every row of the batch is stored with a `_Membership`, after its type and its part.
+Such a row is *dependent*. A wider type shows in the values (`_find_widened`), whereas codes and
+padding are recognized by names in the code. A dependent row is stored, but is a hit only in a call
+that has all items of its batch. For that, every row of the batch is stored with a `_Membership`,
+after its type and its part.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
+from datetime import datetime, timedelta
+from enum import Enum, auto
+from functools import partial
 from importlib import import_module
 from typing import Any, NamedTuple
 
@@ -27,6 +32,15 @@ from .rows import Row
 
 _MAX_EXACT_INTEGER = 2.0**53  # in a float
 _MAX_INTEGER = 2.0**64  # in an array
+_MAX_SIGNED_INTEGER = 2**63 - 1
+_MAX_DEPTH = 6  # of the lists and records in a cell that are examined
+_SPELLED_VALUE = lazy_pattern(r"(?i)-?\d+(\.\d+)?(e[-+]?\d+)?|true|false|nan|-?inf")
+# With one of these names, code may take the members of its list from an array or a table.
+_ARROW_NAMES = frozenset(("to_pylist", "to_dicts"))
+_TABLE_NAMES = _ARROW_NAMES | {
+    *("tolist", "to_list", "to_dict", "to_numpy", "itertuples", "iterrows", "iter_rows"),
+    *("array", "asarray", "Series", "DataFrame"),
+}
 _NUMBERING_NAMES = frozenset(("factorize", "get_dummies", "to_dummies"))
 _PADDING_WORD = lazy_pattern(r"(\w*_)?(pad|padded|padding|longest)(_\w*)?")
 
@@ -36,6 +50,31 @@ class _Membership(NamedTuple):
 
     batch_id: bytes
     required_count: int
+
+
+class _Need(Enum):
+    """What a cell may have been before it got the type of its column."""
+
+    WHOLE_TYPE = auto()  # It would have that type by itself, as 1.5 is a float in any batch.
+    NONE = auto()
+    NUMBER = auto()
+    TEXT = auto()
+
+
+class _Column(NamedTuple):
+    """Cells that a library has given one type, with a cell for each row.
+
+    Attributes:
+        need_of: Returns the need of a cell: a `_Need`, or any value that equal needs share.
+        has_typed_gaps: Whether None and an empty list get their type from the other cells too.
+    """
+
+    cells: Sequence[Any]
+    need_of: Callable[[Any], Hashable]
+    has_typed_gaps: bool = False
+
+
+_Place = tuple[Hashable, ...]  # the fields that lead to a part of a cell; () is the cell itself
 
 
 # --- storing and reading --------------------------------------------------------------------------
@@ -94,57 +133,165 @@ def find_dependent_rows(result: Any, names: set[str]) -> set[int]:
     if is_padded or _may_number_categories(names) or _has_inferred_categories(result):
         return set(range(row_count))
 
-    dependent = set[int]()
-    for column in _suspect_columns(result):
-        dependent |= {index for index, cell in enumerate(column) if _may_be_rounded(cell)}
-        missing = {index for index, cell in enumerate(column) if _is_nan(cell)}
-        if not 0 < len(missing) < row_count:
-            continue
-
-        present = (cell for index, cell in enumerate(column) if index not in missing)
-        if all(type(cell) is float and cell.is_integer() for cell in present):
-            return set(range(row_count))  # These may have been integers.
-        if rows.is_pandas(result):
-            dependent |= missing  # By itself, such a cell may have remained None.
-    return dependent
+    return {index for column in _columns_of(result, names) for index in _find_widened(column)}
 
 
-def _is_nan(cell: Any) -> bool:
-    return type(cell) is float and cell != cell
+def _find_widened(column: _Column) -> Iterator[int]:
+    """Yield the rows that need less of their column's type than the batch as a whole does.
+
+    Beside 1.5, the 3.0 may have been an integer. If all rows need the same, as 3.0 and 4.0 do, no
+    row accounts for a wider type, so we take it that the function has chosen the type.
+    """
+    needs_by_place = defaultdict[_Place, dict[int, set[Hashable]]](dict)
+    for index, cell in enumerate(column.cells):
+        for place, need in _needs_in(cell, column.need_of, place=()):
+            needs_by_place[place].setdefault(index, set()).add(need)
+
+    for needs_by_row in needs_by_place.values():
+        needs_of_batch = {need for needs in needs_by_row.values() for need in needs}
+        for index, needs in needs_by_row.items():
+            if _Need.WHOLE_TYPE not in needs and needs != needs_of_batch:
+                yield index
+        if column.has_typed_gaps:
+            yield from (index for index in range(len(column.cells)) if index not in needs_by_row)
 
 
-def _may_be_rounded(cell: Any) -> bool:
-    """Return whether a cell may be an integer that has lost digits by becoming a float."""
-    return type(cell) is float and _MAX_EXACT_INTEGER <= abs(cell) <= _MAX_INTEGER
+def _needs_in(
+    cell: Any, need_of: Callable[[Any], Hashable], place: _Place
+) -> Iterator[tuple[_Place, Hashable]]:
+    """Yield the needs of a cell and of its parts. Each field has a type, as do a list's members."""
+    if need_of is _need_of_object:  # The library has left the object as it was.
+        yield place, need_of(cell)
+        return
+    if cell is None or len(place) > _MAX_DEPTH:
+        return
+
+    yield place, need_of(cell)
+    if type(cell) is dict or isinstance(cell, tuple):
+        fields = cell.items() if type(cell) is dict else enumerate(cell)
+        for name, member in fields:
+            yield from _needs_in(member, need_of, (*place, name))
+    elif type(cell) is list:
+        for member in cell:
+            yield from _needs_in(member, need_of, (*place, ...))
+            if type(member) in (int, float) and need_of(member) is _Need.WHOLE_TYPE:
+                break  # for speed: the rest of a long list of numbers cannot need more
 
 
-def _find_suspects(table: Any) -> Any:
-    """Return for each column of a float array whether it has a NaN or a huge number."""
-    return ~(abs(table) < _MAX_EXACT_INTEGER).all(axis=0)
+def _need_of_value(cell: Any) -> Hashable:
+    """Return the need of a cell that may have been converted to the type of its column."""
+    if isinstance(cell, float):
+        if cell != cell:
+            return _Need.NONE
+        if not cell.is_integer() or abs(cell) > _MAX_INTEGER:
+            return _Need.WHOLE_TYPE
+        # Any neighbour may be the reason why a large integer has been rounded.
+        return _Need.NUMBER if abs(cell) < _MAX_EXACT_INTEGER else cell
+    if isinstance(cell, str) and _SPELLED_VALUE().fullmatch(cell):
+        return _Need.NUMBER
+    return _Need.WHOLE_TYPE
 
 
-def _suspect_columns(result: Any) -> Iterator[list[Any]]:
-    """Yield the columns that may have a NaN or a rounded integer, as lists of Python's values."""
-    if rows.is_pandas(result):
-        frame = result if result.ndim == 2 else result.to_frame()
-        is_suspect = frame.isna().any().to_numpy(copy=True)
-        is_float = [dtype == "float64" for dtype in frame.dtypes]
-        is_suspect[is_float] |= _find_suspects(frame.loc[:, is_float].to_numpy("float64"))
-        yield from (column.tolist() for _name, column in frame.loc[:, is_suspect].items())
-    elif rows.library_of(result) == "numpy" and result.dtype == "float64":
-        table = result.reshape(len(result), result[0].size)
-        yield from table[:, _find_suspects(table.__array__())].T.tolist()
-    elif isinstance(result, list | tuple):  # such as ``frame.to_dict("records")``
-        if all(type(record) is dict for record in result):
-            names = {
-                name
-                for record in result
-                for name, cell in record.items()
-                if _is_nan(cell) or _may_be_rounded(cell)
-            }
-            yield from ([record.get(name) for record in result] for name in names)
-        else:
-            yield list(result)
+def _need_of_unsigned(cell: Any) -> Hashable:
+    return _Need.WHOLE_TYPE if cell > _MAX_SIGNED_INTEGER else _Need.NUMBER
+
+
+def _need_of_object(cell: Any) -> Hashable:
+    """Return the need of a cell of the dtype ``object``: its class, if that has its own dtype."""
+    if type(cell) is int:
+        return _need_of_unsigned(cell), int
+    has_dtype = isinstance(cell, int | float | complex | str | datetime | timedelta)
+    is_numpy_scalar = rows.library_of(cell) == "numpy" and not hasattr(cell, "__len__")
+    return type(cell) if has_dtype or is_numpy_scalar else _Need.WHOLE_TYPE
+
+
+def _need_of_fixed_text(width: int, cell: Any) -> Hashable:
+    """Return the need of a cell in a NumPy array whose strings all have room for ``width``."""
+    if _need_of_value(cell) is _Need.NUMBER:
+        return _Need.NUMBER
+    return _Need.WHOLE_TYPE if type(cell) is list or len(cell) == width else _Need.TEXT
+
+
+def _columns_of(result: Any, names: set[str]) -> Iterator[_Column]:
+    """Yield the parts of a result whose type a library may have inferred from the whole batch."""
+    match rows.library_of(result):
+        case "pandas":
+            frame = result if result.ndim == 2 else result.to_frame()
+
+            # For speed, pass over the columns that hold only fractions, as an embedding's do.
+            is_skipped = (frame.dtypes == "float64").to_numpy(copy=True)
+            floats = frame.loc[:, is_skipped].to_numpy("float64")
+            is_skipped[is_skipped.nonzero()] = _mark_fractions(floats).all(0)
+
+            for _name, series in frame.loc[:, ~is_skipped].items():
+                dtype = str(series.dtype)
+                if dtype == "object":
+                    yield _Column(series.tolist(), _need_of_object)
+                elif dtype == "uint64":
+                    yield _Column(series.tolist(), _need_of_unsigned)
+                elif dtype in ("float64", "str"):
+                    yield _Column(series.tolist(), _need_of_value)
+                elif dtype.startswith(("datetime64", "timedelta64")):
+                    yield _column_of_gaps(series.isna().tolist())
+        case "pyarrow":
+            for array in result.columns:
+                if array.type.num_fields or str(array.type) in ("double", "string"):
+                    yield _Column(array.to_pylist(), _need_of_value, has_typed_gaps=True)
+                elif array.null_count:
+                    yield _column_of_gaps(array.is_null().to_pylist())
+        case "polars":
+            frame = result if rows.is_table(result) else result.to_frame()
+            for series in frame.get_columns():
+                if series.dtype.is_nested() or str(series.dtype) in ("Float64", "String"):
+                    yield _Column(series.to_list(), _need_of_value, has_typed_gaps=True)
+                elif series.has_nulls():
+                    yield _column_of_gaps(series.is_null().to_list())
+        case "numpy" | "torch" if 0 not in result.shape:
+            yield from _columns_of_array(result)
+        case "builtins" if not names.isdisjoint(_TABLE_NAMES) or any(map(_has_nan, result)):
+            has_typed_gaps = not names.isdisjoint(_ARROW_NAMES)
+            yield _Column(result, _need_of_value, has_typed_gaps=has_typed_gaps)
+
+
+def _column_of_gaps(are_missing: list[bool]) -> _Column:
+    cells = [None if is_missing else True for is_missing in are_missing]
+    return _Column(cells, _need_of_value, has_typed_gaps=True)
+
+
+def _columns_of_array(array: Any) -> Iterator[_Column]:
+    """Yield an array or a tensor as one column, unless its dtype is never inferred or widened."""
+    library = import_module(rows.library_of(array))
+    if library.__name__ == "numpy":
+        array = library.asarray(array)  # without its mask
+    table = array.reshape(len(array), -1)
+    kind = getattr(array.dtype, "kind", None)
+
+    if kind == "O":
+        yield from (_Column(cells, _need_of_object) for cells in table.T.tolist())
+    elif kind in ("U", "S"):
+        width = array.itemsize // library.dtype(f"{kind}1").itemsize
+        yield _Column(table.tolist(), partial(_need_of_fixed_text, width))
+    elif str(array.dtype) == "uint64":
+        yield _Column(table.max(1).tolist(), _need_of_unsigned)
+    elif str(array.dtype) in ("float64", "torch.float32"):
+        # For speed, a long row is reduced to one fraction if it has any, or else to its extremes.
+        have_fractions = _mark_fractions(table).any(1).tolist()
+        if not all(have_fractions):
+            lows = library.amin(table, 1).tolist()
+            highs = library.amax(table, 1).tolist()
+            summaries = zip(have_fractions, lows, highs, strict=True)
+            cells = [[0.5] if has_fraction else extremes for has_fraction, *extremes in summaries]
+            yield _Column(cells, _need_of_value)
+
+
+def _mark_fractions(array: Any) -> Any:
+    return array > import_module(rows.library_of(array)).floor(array)
+
+
+def _has_nan(member: Any) -> bool:
+    """Return whether a list's member, or a field of it, may be a missing value from a table."""
+    cells = member.values() if type(member) is dict else [member]
+    return any(isinstance(cell, float) and cell != cell for cell in cells)
 
 
 def _has_inferred_categories(result: Any) -> bool:
