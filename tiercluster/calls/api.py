@@ -423,6 +423,15 @@ class Api:
         """Return the monotonic deadline for a call of several operations that starts now."""
         return monotonic() + self.options.timeout
 
+    def first_read_deadline(self) -> float:
+        """Return the monotonic time by which the first read of a cached call must end.
+
+        With ``on_error="miss"``, a read that takes the whole timeout means that the cluster is not
+        answering. The caller then computes at once, instead of losing more time on a lock.
+        Otherwise there is no such limit: callers wait for each holder of a fixed lock in turn.
+        """
+        return self.new_deadline() if self.options.misses_on_error else inf
+
     def get(self, key: Key, default: Any) -> Procedure[Any]:
         """Return the value of a key, or ``default`` if it has none."""
         operation = GetOp((self.space.encode_key(key),))

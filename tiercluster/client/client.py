@@ -32,7 +32,6 @@ from typing import (
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api
-from tiercluster.calls.files import open_file
 from tiercluster.calls.results import Item, Placement, Stats, TierStatus
 from tiercluster.common.units import Duration
 from tiercluster.errors import TierclusterError
@@ -44,7 +43,6 @@ from tiercluster.values.keys import Key
 from tiercluster.values.serialization import DEFAULT, TTL, Default
 from tiercluster.values.serializers import Serializer, SerializerName
 
-from .files import as_file
 from .setup import BaseClient, clone_client, connection_of
 
 # The methods that need `memoize` import it themselves. It is more than half of the client's code,
@@ -490,6 +488,10 @@ class Client(BaseClient[Connection]):
             SerializationError: The value to read is not ``bytes``.
             ValueTooLarge: ``size`` is more than the cluster's disks can hold.
         """
+        from tiercluster.calls.files import open_file  # noqa: PLC0415
+
+        from .files import as_file  # noqa: PLC0415
+
         stream = self._run(open_file(self._api, key, mode, ttl, tags, size=size, persist=persist))
         return as_file(self._run, stream)
 

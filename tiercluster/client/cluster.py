@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from tiercluster.calls.api import Api
 from tiercluster.calls.results import Placement, TierStatus
@@ -24,12 +24,6 @@ from tiercluster.cluster.protocol.messages import (
     Report,
     StatusQuery,
     WireError,
-)
-from tiercluster.cluster.protocol.node_status import (
-    NodeStatus,
-    SlotStatus,
-    decode_slot_status,
-    decode_status,
 )
 from tiercluster.cluster.protocol.routing import SlotRoute, holders
 from tiercluster.cluster.seeds import seeds_of
@@ -53,6 +47,9 @@ from tiercluster.tiermap import Event, Member, decode_event
 from tiercluster.values.keys import Key
 
 from .background import EVENTS_POLL_INTERVAL_S, EVENTS_RETRY_DELAY_S
+
+if TYPE_CHECKING:
+    from tiercluster.cluster.protocol.node_status import NodeStatus, SlotStatus
 
 _log = logging.getLogger("tiercluster")
 
@@ -133,6 +130,8 @@ class ClusterCalls:
 
 def _fetch_node_status(member: Member, deadline: float) -> Procedure[NodeStatus]:
     """Ask a node for its status. Return an empty status if the node is down or unreachable."""
+    from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status  # noqa: PLC0415
+
     if member.state != "UP":
         return NodeStatus()
 
@@ -147,6 +146,8 @@ def _fetch_node_status(member: Member, deadline: float) -> Procedure[NodeStatus]
 
 def fetch_slot_status(node: str, slot: int, deadline: float) -> Procedure[SlotStatus | None]:
     """Ask a node for the states of one slot. Return None if it does not answer by the deadline."""
+    from tiercluster.cluster.protocol.node_status import decode_slot_status  # noqa: PLC0415
+
     request = NodeOp(Kind.STATUS, node, StatusQuery(slot=slot))
     request.until = deadline
     try:

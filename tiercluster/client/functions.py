@@ -27,8 +27,8 @@ from typing import (
 from tiercluster.common.units import Duration
 from tiercluster.memoize import bugs
 from tiercluster.memoize.calls import autoreload
-from tiercluster.memoize.calls.batches import calls_of
 from tiercluster.memoize.calls.cached_calls import Caching, UncachedCalls
+from tiercluster.memoize.calls.decoration import calls_of
 from tiercluster.memoize.catalog.reports import CachedResult, Explanation, summary_html
 from tiercluster.memoize.code.origins import (
     adopt_package,

@@ -27,12 +27,7 @@ from tiercluster.values.encodings import COMPRESSED
 from tiercluster.values.envelopes import Large, Metadata
 from tiercluster.values.keys import Space
 
-from . import scans
-from .large.compressed import CompressingUpload, DecompressingDownload
-from .large.download import Download
-from .large.storing import store
-from .large.transfer import Transfer, TransferContext, UploadQueue
-from .large.upload import Upload
+from .large.context import TransferContext, UploadQueue
 from .net.curve_keys import CurveKeys, line_of, load_client_keys
 from .net.link import Link
 from .protocol.messages import MAX_FOUND_PARTS, Hello, Kind
@@ -43,6 +38,9 @@ from .session.pool import Pool
 from .session.session import Session
 
 if TYPE_CHECKING:
+    from . import scans
+    from .large.compressed import CompressingUpload
+    from .large.download import Download
     from .session.event_loop import Loops
 
 
@@ -267,11 +265,15 @@ class ClusterStore(Store):
     # --- many keys ------------------------------------------------------------------------------
 
     def scan(self, prefix: bytes) -> scans.SlotCursor:
+        from . import scans  # noqa: PLC0415
+
         return scans.SlotCursor(prefix)
 
     def delete_selected(
         self, selector: bytes, on_deleted: Callable[[int], object] | None
     ) -> Procedure[None]:
+        from . import scans  # noqa: PLC0415
+
         deletes = yield from scans.clear_at_owners(selector)
         if on_deleted is not None:
             yield from scans.count_deleted(deletes, selector, on_deleted)
@@ -303,6 +305,8 @@ class ClusterStore(Store):
                 yield from work([keys[index] for index in indices])
 
     def namespaces(self) -> Procedure[Namespaces]:
+        from . import scans  # noqa: PLC0415
+
         return scans.namespaces()
 
     # --- large values ---------------------------------------------------------------------------
@@ -324,6 +328,8 @@ class ClusterStore(Store):
     def store_large(
         self, key: bytes, value: Large, commit: Commit, *, is_result: bool = False
     ) -> Procedure[int]:
+        from .large.storing import store  # noqa: PLC0415
+
         access = self._medium_value_access if value.may_be_entry else self.access
         send = partial(store, access, key)
 
@@ -332,12 +338,18 @@ class ClusterStore(Store):
         return send(value, commit) if copies is None else copies.upload(key, value, commit, send)
 
     def upload(self, key: bytes, metadata: Metadata) -> CompressingUpload:
+        from .large.compressed import CompressingUpload  # noqa: PLC0415
+        from .large.upload import Upload  # noqa: PLC0415
+
         return CompressingUpload(Upload(self.access, key, metadata, MAX_PAUSE_S))
 
     def download(
         self, read: Operation, key: bytes, manifest: Manifest, *, is_result: bool = False
     ) -> interface.Download:
         """Prepare the download of a large value, through its local copy if it may have one."""
+        from .large.compressed import DecompressingDownload  # noqa: PLC0415
+        from .large.download import Download  # noqa: PLC0415
+
         download_class = Download if manifest.header is None else DecompressingDownload
         download = download_class(self.access, read, key, manifest)
         if isinstance(read, GetOp) and manifest.is_inlined(read.inline_bytes):
@@ -368,6 +380,8 @@ class ClusterStore(Store):
         self, read: Operation, manifests: dict[bytes, Manifest], use: Use
     ) -> Procedure[set[bytes]]:
         """Return the keys of the large values of which some parts are missing."""
+        from .large.transfer import Transfer  # noqa: PLC0415
+
         transfer = Transfer(self.access, read)
         if len(manifests) == 1:
             [(key, manifest)] = manifests.items()

@@ -23,26 +23,33 @@ def unpatched(value: Any) -> Any:
     return _originals.get(id(value), value)
 
 
+class Target:
+    """A function of a module or class, with the value that it had when the target was created."""
+
+    def __init__(self, owner: Any, name: str) -> None:
+        # gevent puts a subclass in place of `Thread`, which only inherits the function.
+        # So patch the class that defines it.
+        owner_and_bases = getattr(owner, "__mro__", [owner])
+        self.owner = next(base for base in owner_and_bases if name in vars(base))
+        self.name = name
+        self.initial_value = vars(self.owner)[name]
+
+
 class Patch:
     """One name to wrap. Applying or removing it twice is the same as once.
 
     Args:
-        owner: The module or class.
-        name: The name of its function.
+        target: The function to wrap.
         wrap: Takes a function, and returns a new wrapper of it.
     """
 
-    def __init__(self, owner: Any, name: str, wrap: Callable[[Any], Any]) -> None:
-        # gevent puts a subclass in place of `Thread`, which only inherits the function.
-        # So patch the class that defines it.
-        owner_and_bases = getattr(owner, "__mro__", [owner])
-        self._owner = next(base for base in owner_and_bases if name in vars(base))
-
-        self._name = name
+    def __init__(self, target: Target, wrap: Callable[[Any], Any]) -> None:
+        self._owner = target.owner
+        self._name = target.name
         self._wrap = wrap
-        self._namespace = vars(self._owner)
-        self._initial_value = self._namespace[name]
-        self._wrapper = self._wrapper_of(self._initial_value)
+        self._namespace = vars(target.owner)
+        self._initial_value = target.initial_value
+        self._wrapper = self._wrapper_of(target.initial_value)
 
     def __str__(self) -> str:
         return f"{self._owner.__name__}.{self._name}"

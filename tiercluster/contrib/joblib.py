@@ -37,14 +37,8 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.units import Duration
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize import switches
-from tiercluster.memoize.calls.single_flight import (
-    LockState,
-    Outcome,
-    Status,
-    first_read_deadline,
-    load_missing,
-    single_flight_lock,
-)
+from tiercluster.memoize.calls.outcomes import Outcome, Status
+from tiercluster.memoize.calls.single_flight import LockState, load_missing, single_flight_lock
 from tiercluster.memoize.reach.reach import fingerprint
 from tiercluster.operations.steps import Just, Procedure
 from tiercluster.values import digests
@@ -326,7 +320,7 @@ class ResultStore:
 
         api = api_of(self._client)
         loader = _MetadataLoader(api, _key(call_id, METADATA), compute_and_store)
-        load = load_missing(loader, lock, monotonic(), first_read_deadline(api))
+        load = load_missing(loader, lock, monotonic(), api.first_read_deadline())
         runner_of(self._client)(api.circuit_breaker.guard(load))
 
     def find(self, call_id: CallId) -> dict[str, Any]:

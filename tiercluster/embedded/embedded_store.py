@@ -8,7 +8,7 @@ import platform
 from collections.abc import Callable, Hashable
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from tiercluster.common.units import exact_size, size_argument
 from tiercluster.common.urls import refuse_url
@@ -31,7 +31,9 @@ from .engine import Engine
 from .entries import key_successor, prefix_upper_bound
 from .handlers import run_with_database, run_with_engine
 from .transaction import Transaction
-from .transfers import FileDownload, FileUpload
+
+if TYPE_CHECKING:
+    from .transfers import FileDownload, FileUpload
 
 MAX_ROW_VALUE_BYTES: Final = 128 * 2**10  # above this size, a file is faster than a database row
 # A large value that was computed faster than this could take longer to sync than to recompute.
@@ -189,17 +191,23 @@ class EmbeddedStore(Store):
     def store_large(
         self, key: bytes, value: Large, commit: Commit, *, is_result: bool = False
     ) -> Procedure[int]:
+        from .transfers import FileUpload  # noqa: PLC0415
+
         has_arrays = value.flags in IN_SECTIONS
         upload = FileUpload(key, value.metadata, will_be_mapped=has_arrays)
         yield from upload.send(value.buffers)
         return (yield from upload.finish(value.flags, commit))
 
     def upload(self, key: bytes, metadata: Metadata) -> FileUpload:
+        from .transfers import FileUpload  # noqa: PLC0415
+
         return FileUpload(key, metadata)
 
     def download(
         self, read: Operation, key: bytes, manifest: Manifest, *, is_result: bool = False
     ) -> FileDownload:
+        from .transfers import FileDownload  # noqa: PLC0415
+
         return FileDownload(key, manifest)
 
     def incomplete(

@@ -19,6 +19,8 @@ MAX_REMEMBERED: Final = 4096  # caveats that a process has logged, and does not 
 MAX_SUBJECTS: Final = 12  # subjects that one sentence names; the others are only counted
 
 
+RUNS_UNCACHED: Final = "runs without the cache: {}"
+
 _log = logging.getLogger("tiercluster")
 _logged: Recent[tuple[object, Caveat | str], bool] = Recent(MAX_REMEMBERED)
 

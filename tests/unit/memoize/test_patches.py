@@ -24,7 +24,7 @@ from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.projects import Project
 from tiercluster import Client
 from tiercluster.memoize.inputs import patches
-from tiercluster.memoize.inputs.watching import MAX_SPAWNERS, is_watched
+from tiercluster.memoize.inputs.active_watches import MAX_SPAWNERS, is_watched
 from tiercluster.platforms.paths import NATIVE_TESTS
 
 from .data_files import defined, home

@@ -17,7 +17,8 @@ import pytest
 from tiercluster import Client
 from tiercluster.client.runners import MIN_FREE_FRAMES
 from tiercluster.errors import Unavailable
-from tiercluster.memoize.inputs.watching import Caller, Watch
+from tiercluster.memoize.inputs.active_watches import Caller
+from tiercluster.memoize.inputs.watching import Watch
 
 from .watches import Exclusions, running
 

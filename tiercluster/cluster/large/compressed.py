@@ -29,8 +29,9 @@ from tiercluster.values.headroom import RESERVE_BYTES, ShortOfMemory, require_me
 from tiercluster.values.pieces import Piece
 from tiercluster.values.sections import Buffer
 
+from .context import TransferContext
 from .download import Download, Fill
-from .transfer import MAX_CHANNELS, TransferContext
+from .transfer import MAX_CHANNELS
 from .upload import Upload
 
 STEP_DIVISOR = 3  # one step of a download fetches at most this fraction (1 / n) of what is left

@@ -40,7 +40,8 @@ from tiercluster.operations.steps import Procedure
 from tiercluster.values.sections import Buffer
 
 from .channels import Channel
-from .transfer import MAX_CHANNELS, PartTransfer, Transfer, TransferContext
+from .context import TransferContext
+from .transfer import MAX_CHANNELS, PartTransfer, Transfer
 
 KEEP_S = 1.0  # how often the nodes are reminded to keep the parts of a value being read
 REPORTED_BYTES = 2**17  # how often a reader that follows a download is told about its progress

@@ -12,7 +12,8 @@ from tiercluster.values.envelopes import Large, in_one_entry
 from tiercluster.values.pieces import view_of
 
 from .compressed import CompressingUpload
-from .transfer import DiskTooSlow, TransferContext
+from .context import TransferContext
+from .transfer import DiskTooSlow
 from .upload import NO_DISK, Upload
 
 

@@ -38,7 +38,6 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
-from operator import methodcaller
 from typing import NamedTuple
 
 from tiercluster.cluster.protocol.messages import (
@@ -55,7 +54,7 @@ from tiercluster.cluster.protocol.messages import (
     Via,
 )
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.protocol.speeds import MIN_SLOW_PERIOD_S, Speeds
+from tiercluster.cluster.protocol.speeds import MIN_SLOW_PERIOD_S
 from tiercluster.cluster.session.operations import KeyIndices, MapOp, NodeOp, check, router_of
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import process
@@ -64,17 +63,17 @@ from tiercluster.operations.interface import NotKept, Stalled
 from tiercluster.operations.operations import NEAR, Operation, Path, Patience
 from tiercluster.operations.parts import RELAYED_PIECES, Manifest, Part, bytes_of
 from tiercluster.operations.steps import ChannelWork, Pause, Procedure
-from tiercluster.tiermap import TierMap
 
 from .allowance import Allowance
 from .channels import Channel, NotOpened, Timeouts, connect
+from .context import (
+    SLICE_S,
+    TransferContext,
+)
 from .placement import PartPlacement
-from .tickets import ChannelTicket, Detours, IdleChannels, read_ticket
+from .tickets import ChannelTicket, read_ticket
 
 MAX_CHANNELS = 4  # the most concurrent channels of one call
-MAX_UPLOADS = 4  # the most concurrent uploads of one client
-QUEUE_PAUSE_S = 0.002  # a queued upload sleeps this long for each upload ahead of it
-MAX_QUEUE_PAUSE_S = 0.25
 # A silent member gets the timeout divided by this, which leaves time to try another member.
 FIRST_TRY_DIVISOR = 3
 MAX_FIRST_TRY_S = 2.0
@@ -82,7 +81,6 @@ MAX_FIRST_TRY_S = 2.0
 MIN_BACKOFF_S = 0.001
 MAX_BACKOFF_S = 0.05
 MAX_QUEUED_S = 30.0  # the longest wait without progress for a member that answers BUSY
-STALLED_S = 5.0  # after a disk was too slow, values that fit an entry avoid files for this long
 # The target duration of one relayed message to a distant member. The link idles for a round trip
 # after each message.
 RELAY_TARGET_S = 2.0
@@ -90,7 +88,6 @@ MIN_MEASURED_S = 0.001  # a shorter duration is rounded up, so that throughput s
 # A detour around a distant member's direct port lasts longer by this multiple of
 # `RoundTrip.slack_s`, because each attempt to connect costs more.
 DETOUR_SLACK_FACTOR = 10
-SLICE_S = 1.0  # the longest that a call waits for its channels without doing anything else
 SPEED_CHECKS = 3  # how often a call checks its channels within `Transfer.slow_after_s`
 
 _NOT_YET_KNOWN = PartState.ARRIVING, PartState.BUSY
@@ -110,94 +107,6 @@ def _placement_of(router: Router) -> PartPlacement:
 
 class DiskTooSlow(NotKept):
     """An upload has not waited for a slow or failing disk, because the value also fits an entry."""
-
-
-class DiskSizes:
-    """A client's cache of the members' disk sizes, which is valid for one tier map.
-
-    Threads may share it: a lost update only costs one more request.
-    """
-
-    def __init__(self) -> None:
-        # One tuple, so that another thread never sees a map with the sizes of a different map.
-        self._map_and_sizes: tuple[TierMap | None, dict[str, int]] = None, {}
-
-    def for_map(self, tier_map: TierMap) -> dict[str, int]:
-        """Return the known disk sizes in bytes by member id. The caller may add to the dict."""
-        cached_map, sizes = self._map_and_sizes
-        if cached_map != tier_map:
-            sizes = {}
-            self._map_and_sizes = tier_map, sizes
-        return sizes
-
-
-class UploadQueue:
-    """A queue that limits a client to MAX_UPLOADS concurrent uploads.
-
-    Without a limit, uploads would slow each other down until most timed out. Threads and event
-    loops may share the queue, because each change is one atomic call.
-    """
-
-    def __init__(self) -> None:
-        self._queues: dict[tuple[int, int], list[object]] = {}  # by process
-        self._progress_at = 0.0
-        self._stalled_until = 0.0
-
-    @property
-    def has_stalled(self) -> bool:
-        """Whether an upload has found the cluster's disks too slow within the last STALLED_S."""
-        return monotonic() < self._stalled_until
-
-    def note_stall(self) -> None:
-        self._stalled_until = monotonic() + STALLED_S
-
-    def note_progress(self) -> None:
-        self._progress_at = monotonic()
-
-    def run_in_turn(self, upload: Procedure[int], timeout: float) -> Procedure[int]:
-        """Run an upload once fewer than MAX_UPLOADS are ahead of it, and return its result.
-
-        The upload also starts if the running uploads make no progress for about ``timeout``
-        seconds. Otherwise, in an outage, it would wait for the timeouts of all uploads ahead of it.
-        """
-        queue = self._queues.setdefault(process(), [])
-        queued_at = monotonic()
-        try:
-            queue.append(upload)
-            while True:
-                must_finish_first = queue.index(upload) + 1 - MAX_UPLOADS
-                if must_finish_first <= 0:
-                    break
-
-                stop_waiting_at = max(queued_at, self._progress_at) + timeout + SLICE_S
-                if monotonic() > stop_waiting_at:
-                    break
-                yield Pause(min(must_finish_first * QUEUE_PAUSE_S, MAX_QUEUE_PAUSE_S))
-
-            return (yield from upload)
-        finally:
-            queue.remove(upload)
-
-
-@dataclass(frozen=True, slots=True)
-class TransferContext:
-    """The settings and shared state for all of one client's transfers of large values.
-
-    Attributes:
-        timeout: The seconds without progress after which a transfer fails.
-        is_proxied: The client uses a proxy. It then opens no extra TCP connections for transfers,
-            because they would only share the proxy's connection.
-    """
-
-    timeout: float
-    is_proxied: bool = False
-    channels: IdleChannels[Channel] = field(
-        default_factory=lambda: IdleChannels(methodcaller("close"))
-    )
-    detours: Detours = field(default_factory=Detours)
-    disk_sizes: DiskSizes = field(default_factory=DiskSizes)
-    speeds: Speeds = field(default_factory=Speeds)
-    uploads: UploadQueue = field(default_factory=UploadQueue)
 
 
 class PartOp(NodeOp):

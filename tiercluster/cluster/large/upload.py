@@ -60,14 +60,8 @@ from tiercluster.values.envelopes import Metadata, in_envelope
 from tiercluster.values.pieces import Piece, view_of
 
 from .channels import Channel
-from .transfer import (
-    MAX_CHANNELS,
-    DiskSizes,
-    PartOp,
-    PartTransfer,
-    Transfer,
-    TransferContext,
-)
+from .context import DiskSizes, TransferContext
+from .transfer import MAX_CHANNELS, PartOp, PartTransfer, Transfer
 
 LEASE_S = 30.0  # a crashed writer's parts are removed when its lease expires
 LEASE_TIMEOUTS = 3  # a lease lasts longer by this many of the client's timeouts

@@ -1,6 +1,9 @@
 """What a call does: look the result up, or run the function and store it.
 
 cached_calls    a call of a decorated function; start here
+decoration      which class implements a decorated function
+key_steps       the steps of deriving a key that may wait
+computing       the lock under which a single call runs, and the `outcomes` that it can have
 call_loader     the run of the function after a single call has missed
 options         the keyword arguments of the decorators
 batches         a call of a function that takes a list, with `batch_arguments` and `rows`

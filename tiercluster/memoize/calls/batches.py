@@ -44,9 +44,9 @@ from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.hashing.models import torch_mode
+from tiercluster.memoize.inputs.active_watches import is_watched, record_files
 from tiercluster.memoize.inputs.depends_on import UncheckableInput
-from tiercluster.memoize.inputs.watching import is_watched, record_files
-from tiercluster.memoize.keys.arguments import checked_names, is_generator
+from tiercluster.memoize.keys.arguments import checked_names
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.default_keys import DefaultKeys
 from tiercluster.memoize.keys.errors import NoKey
@@ -58,18 +58,20 @@ from tiercluster.values.result_keys import variant_keys
 
 from . import claims, neighbours, rows
 from .batch_arguments import Batch, BatchParameters
-from .cached_calls import Batching, CachedCalls, Caching, UncachedCalls, why_uncached
+from .cached_calls import Batching, CachedCalls, Caching, why_uncached
 from .call_loader import INPUTS_CHANGED, TimedResult, reason_not_to_store, stopwatch_for_run
 from .claims import MAX_BULK_KEYS, EarlyClaims
 from .explanations import Hit, list_inputs
 from .inheritance import current_inheritance
+from .key_steps import yield_to_event_loop
 from .options import BatchedOptions
+from .outcomes import Outcome, Status
 from .overlap import Overlap
 from .payoff import NOTICEABLE_CHECK_S
 from .results import CacheFill, RunResults, Storable
 from .rows import Row, Unsplittable
-from .runs import Run, begin_run, yield_to_event_loop
-from .single_flight import LockState, Outcome, Status
+from .runs import Run, begin_run
+from .single_flight import LockState
 
 MAX_BATCH_SIZE: Final = 10_000
 MIN_READ_SIZE: Final = 32  # items that are read within one timeout, while their sizes are unknown
@@ -320,33 +322,6 @@ def _checked_batching(batch_size: int, progress: bool, options: Mapping[str, Any
         raise ValueError(f"{in_both[0]!r} cannot be listed in both split= and shared=")
 
     return Batching(batch_size, progress, split, shared)
-
-
-def calls_of(
-    api: Api, function: Callable[..., Any], caching: Caching, hits: Hits
-) -> CachedCalls | UncachedCalls:
-    """Return the object that implements a function decorated with `cached` or `batched`.
-
-    A generator function gets a warning, and is never cached.
-    """
-    calls_class = BatchedCalls if caching.batching else CachedCalls
-    calls = calls_class(api, function, caching, hits)
-    if is_generator(function):
-        return _refuse_to_cache_generator(function, calls)
-    return calls
-
-
-def _refuse_to_cache_generator(function: Callable[..., Any], calls: CachedCalls) -> UncachedCalls:
-    """Warn that a generator function cannot be cached, and return a replacement for ``calls``."""
-    calls.caveats.add(
-        Caveat("is a generator, and cannot be cached", remedy="Return a list instead")
-    )
-    calls.caveats.log()
-    uncached = UncachedCalls(function, "it is a generator")
-
-    # A cached function that calls the generator still needs the generator's ``depends_on``.
-    uncached.tracking = calls.tracking
-    return uncached
 
 
 class BatchedCalls(CachedCalls):
@@ -953,7 +928,7 @@ class BatchedCalls(CachedCalls):
         if miss_count > 0:
             missing_calls = (call for call in calls if call.key not in cached_rows)
             first_miss = next(missing_calls, None)
-        yield from self._log.batch(hit_count, miss_count, first_miss)
+        yield from self._log.batch(hit_count, miss_count, first_miss, self._explainer)
 
     def _add_rows_of_earlier_keys(
         self, batch: Batch, lookup: _Lookup, tried: KeptChanges
@@ -1248,7 +1223,7 @@ class BatchedCalls(CachedCalls):
         """Prepare to store these items' results, using any keys that were claimed in advance."""
         keys = [call.key for call in item_calls]
         return CacheFill(
-            self._decorated.context,
+            self._computing.decorated.context,
             calls=item_calls,
             lock_state=LockState(),
             ttl_s=self._ttl_s,
@@ -1341,7 +1316,7 @@ class BatchedCalls(CachedCalls):
         try:
             traces = yield from _build_item_traces(run, merged_call, result, items)
         except TierclusterError as error:
-            reason = yield from self._decorated.context.report_refusal(error)
+            reason = yield from self._computing.decorated.context.report_refusal(error)
             return [], reason
         return traces, None
 
@@ -1459,7 +1434,7 @@ class BatchedCalls(CachedCalls):
     def _reason_not_to_store(self, row: Row) -> str | None:
         if isinstance(row, bytes) and self._caching.unless is None:
             return None  # Nothing else can object to numbers, so they need not be unpacked.
-        return reason_not_to_store(self._decorated, rows.element_of(row))
+        return reason_not_to_store(self._computing.decorated, rows.element_of(row))
 
 
 def _results_with_same_metadata(

@@ -24,7 +24,7 @@ from tiercluster.memoize.catalog.catalog import BypassLimits, Catalog
 from tiercluster.memoize.catalog.records import Record
 from tiercluster.memoize.catalog.reports import format_duration
 from tiercluster.memoize.caveats import Caveat
-from tiercluster.memoize.inputs.watching import is_watched
+from tiercluster.memoize.inputs.active_watches import is_watched
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.default_keys import CODE, FILES, DefaultKeys
 from tiercluster.memoize.keys.function_keys import FunctionKeys

@@ -25,13 +25,11 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import compress
-from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Self
 
-from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Fetch
-from tiercluster.calls.locks import CacheLock
 from tiercluster.common.clock import monotonic
+from tiercluster.common.loading import lazy_property
 from tiercluster.common.units import Duration
 from tiercluster.errors import DeadlineExceeded, SerializationError, TierclusterError, Unavailable
 from tiercluster.memoize import switches
@@ -45,7 +43,6 @@ from tiercluster.memoize.catalog.call_tags import CallTags
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.catalog.hits import Hits
 from tiercluster.memoize.catalog.kept import KeptChanges, tag_of_kept_results
-from tiercluster.memoize.catalog.pruning import Pruning
 from tiercluster.memoize.catalog.reports import (
     RESULT_HEADINGS,
     CachedResult,
@@ -53,28 +50,26 @@ from tiercluster.memoize.catalog.reports import (
     Table,
     escape_unprintable,
 )
-from tiercluster.memoize.catalog.result_lists import list_results
-from tiercluster.memoize.caveats import Caveat, Caveats
+from tiercluster.memoize.caveats import RUNS_UNCACHED, Caveat, Caveats
 from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.code.projects import Home
 from tiercluster.memoize.hashing.fingerprints import HashBy
 from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs import generators
+from tiercluster.memoize.inputs.active_watches import record_files
 from tiercluster.memoize.inputs.depends_on import Dependency, UncheckableInput
-from tiercluster.memoize.inputs.watching import record_files
 from tiercluster.memoize.keys.argument_hashes import repeat_stream_reads
-from tiercluster.memoize.keys.call import Call
+from tiercluster.memoize.keys.call import Call, can_key_change, has_default_key
 from tiercluster.memoize.keys.default_keys import DefaultKeys
 from tiercluster.memoize.keys.errors import NoKey, UntestedPython
 from tiercluster.memoize.keys.function_keys import FunctionKeys, KeyMaker, Version
 from tiercluster.memoize.keys.key_settings import tracking_of
-from tiercluster.memoize.keys.obstacles import with_all_obstacles
 from tiercluster.memoize.keys.project_options import with_project_options
 from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import api_for_results
 from tiercluster.memoize.reach.imports import is_loaded
 from tiercluster.memoize.reach.tracking import Tracking
-from tiercluster.operations.operations import DeleteOp, GetOp
+from tiercluster.operations.operations import DeleteOp
 from tiercluster.operations.steps import Compute, Just, Procedure, intercepted
 from tiercluster.values.classes import current_scope
 from tiercluster.values.envelopes import Metadata, checked_persist
@@ -85,32 +80,21 @@ from tiercluster.values.serializers import Serializer, SerializerName
 
 from . import claims
 from .bypassing import KeepReason, PayoffMonitor, payoff_for
-from .call_loader import CallLoader, Decorated, can_key_change, has_default_key
 from .call_log import CallLog, log_uncached_call
 from .claims import Claim
-from .explanations import Explainer
-from .former_names import FormerNames
 from .history import RECHECK_S, FunctionHistory
 from .inheritance import Inheritance, Source, SourceApi, current_inheritance
+from .key_steps import complete_key, repeat_earlier_imports, yield_to_event_loop
+from .outcomes import Outcome, ResultWithTtl, Status, read_with_ttl
 from .payoff import NOTICEABLE_CHECK_S
-from .results import RUNS_UNCACHED, StoreContext
-from .runs import complete_key, repeat_earlier_imports, yield_to_event_loop
-from .single_flight import (
-    RENEWED_LOCK,
-    LockState,
-    Outcome,
-    SingleFlightLock,
-    Status,
-    first_read_deadline,
-    load_missing,
-    mark_failure,
-    single_flight_lock,
-    with_lookup_counted,
-)
 from .variants import Choice, Variants
 
 if TYPE_CHECKING:
+    from .computing import Computing
+    from .explanations import Explainer
+    from .former_names import FormerNames
     from .outdated import Verdict
+    from .single_flight import SingleFlightLock
 
 
 def function_and_ttl(function_or_ttl: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default]:
@@ -178,13 +162,6 @@ class Caching:
         return not is_excluded
 
 
-class ResultWithTtl(NamedTuple):
-    """A cached result, and the time until it expires."""
-
-    value: Any
-    ttl_s: float
-
-
 class CachedCalls:
     """The operations of one decorated function: call, refresh, invalidate, explain and so on.
 
@@ -215,10 +192,8 @@ class CachedCalls:
         self._set_up_options(api, caching)
         self._set_up_keys(api, caching, caveats)
         self._set_up_reading(api, caching)
-        self._set_up_explanations(caching)
-        self._set_up_earlier_keys(caching)
+        self._set_up_earlier_keys()
         self._set_up_payoff_monitor(caching)
-        self._set_up_storing(caching)
 
     def _set_up_options(self, api: Api, caching: Caching) -> None:
         """Validate the options for expiry, locking and persistence, and apply their defaults."""
@@ -228,7 +203,12 @@ class CachedCalls:
         if self._ttl_s is not None and self._ttl_s > 0:
             self._stored_ttl_s = self._ttl_s + self._stale_s
 
-        self._lock = single_flight_lock(caching.lock)
+        self._lock: SingleFlightLock | None = None
+        if caching.lock:
+            from .single_flight import single_flight_lock  # noqa: PLC0415
+
+            self._lock = single_flight_lock(caching.lock)
+
         persist = checked_persist(caching.persist)
         self._persist = api.options.persist if persist is None else persist
 
@@ -265,18 +245,16 @@ class CachedCalls:
         )
         self._api: SourceApi = self._with_result_checks(api)
         self._variants = Variants(self._api, self._keys)
+        self._catalog = Catalog(self._api, self._keys.prefix)
+        hidden_types = tuple(self.tracking.hash_by)
+        self._log = CallLog(self._keys, hidden_types, has_previews=caching.previews)
 
     def _with_result_checks(self, api: Api) -> SourceApi:
         """Return an API that rejects outdated results."""
         find_expired = None if self._ttl_s is None else self._trust.find_expired
         return SourceApi(api.with_trace_check(self._trust), self.source, find_expired)
 
-    def _set_up_explanations(self, caching: Caching) -> None:
-        is_batched = caching.batching is not None
-        self._explainer = Explainer(self._api, self._keys, self._trust, is_batched=is_batched)
-        self._catalog = self._explainer.catalog
-
-    def _set_up_earlier_keys(self, caching: Caching) -> None:
+    def _set_up_earlier_keys(self) -> None:
         """Prepare to find the results from before a kept change, or a renaming of the project."""
         scheme = self._keys.scheme
         self._history = None
@@ -285,9 +263,6 @@ class CachedCalls:
                 self._api, scheme, self._catalog, self._trust, self._hits
             )
 
-        # A custom key does not contain the name of a script's project, so has no former names.
-        script = caching.home if caching.key is None else None
-        self._former_names = FormerNames(self._api, self._keys, self._catalog, script or Home())
         self._by_former_name: dict[Home, Self] = {}
 
     def _set_up_payoff_monitor(self, caching: Caching) -> None:
@@ -298,23 +273,6 @@ class CachedCalls:
         self._monitor = PayoffMonitor(
             self._api, self._keys, self._catalog, self._payoff, keep_reason
         )
-
-    def _set_up_storing(self, caching: Caching) -> None:
-        """Collect the objects that a miss needs in order to log, compute and store a result."""
-        context = StoreContext(
-            api=self._api,
-            keys=self._keys,
-            trust=self._trust,
-            explainer=self._explainer,
-            history=self._history,
-            variants=self._variants,
-            source=self.source,
-            base_metadata=Metadata(is_optional=True, persist=self._persist),
-            has_previews=caching.previews,
-            hidden_types=tuple(self.tracking.hash_by),
-        )
-        self._log = CallLog(context)
-        self._decorated = Decorated(self._function, caching, context, self._log)
 
     def _reason_to_keep_caching(self) -> KeepReason | None:
         """Return why the function must stay cached even if that is slower than running it."""
@@ -329,6 +287,44 @@ class CachedCalls:
         if _is_async(self._function):  # it probably calls a service, which may cost money
             return KeepReason.ASYNC
         return None
+
+    # --- what a hit does not need, and so does not load -------------------------------------------
+
+    @lazy_property
+    def _explainer(self) -> Explainer:
+        from .explanations import Explainer  # noqa: PLC0415
+
+        is_batched = self._caching.batching is not None
+        return Explainer(self._api, self._keys, self._trust, self._catalog, is_batched=is_batched)
+
+    @lazy_property
+    def _former_names(self) -> FormerNames:
+        from .former_names import FormerNames  # noqa: PLC0415
+
+        # A custom key does not contain the name of a script's project, so has no former names.
+        script = self._caching.home if self._caching.key is None else None
+        return FormerNames(self._api, self._keys, self._catalog, script or Home())
+
+    @lazy_property
+    def _computing(self) -> Computing:
+        from .call_loader import Decorated  # noqa: PLC0415
+        from .computing import Computing  # noqa: PLC0415
+        from .results import StoreContext  # noqa: PLC0415
+
+        context = StoreContext(
+            api=self._api,
+            keys=self._keys,
+            trust=self._trust,
+            explainer=self._explainer,
+            history=self._history,
+            variants=self._variants,
+            source=self.source,
+            base_metadata=Metadata(is_optional=True, persist=self._persist),
+            has_previews=self._caching.previews,
+            hidden_types=tuple(self.tracking.hash_by),
+        )
+        decorated = Decorated(self._function, self._caching, context, self._log)
+        return Computing(decorated, self._lock, self._stored_ttl_s)
 
     # --- a call -----------------------------------------------------------------------------------
 
@@ -482,7 +478,7 @@ class CachedCalls:
     def _get_or_compute(self, call: Call, started_at: float) -> Procedure[Any]:
         """Return the cached result of a call whose key is known, or compute it on a miss."""
         api = self._api
-        deadline = first_read_deadline(api)
+        deadline = api.first_read_deadline()
 
         # After a kept change, one request asks for the call's own key and for its kept keys.
         kept = self._trust.kept_changes
@@ -500,7 +496,7 @@ class CachedCalls:
 
         read: Procedure[Any]
         if self._stale_s:
-            read = self._read_with_ttl(claim.encoded_key, fetch)
+            read = read_with_ttl(api, claim.encoded_key, fetch)
         else:
             read = api.lookup(claim.encoded_key, fetch)
         cached: Any = yield from api.errors.or_recompute(read, self._variants.on_unreadable_result)
@@ -526,24 +522,13 @@ class CachedCalls:
     def _renew_and_count(
         self, call: Call, stale: ResultWithTtl, started_at: float
     ) -> Procedure[Any]:
-        loader = self._new_loader(call)
-        outcome = yield from with_lookup_counted(self._api, self._renew(stale, loader))
-        self._count_outcome(loader.call, outcome, started_at)
+        call, outcome = yield from self._computing.renew(call, stale)
+        self._count_outcome(call, outcome, started_at)
 
         outer_run = current_inheritance()
         if outer_run is not None and outcome.status is Status.ALREADY_CACHED:
             outer_run.add_expiry(self.source, stale.ttl_s)
         return outcome.value
-
-    def _read_with_ttl(self, encoded_key: bytes, fetch: Fetch) -> Procedure[ResultWithTtl | None]:
-        """Read a result with its remaining TTL; None on a miss."""
-        read = GetOp((encoded_key,), meta=True)
-        yield from fetch(read)
-        entry = read.found(0)
-        if entry is None:
-            return None
-        value = self._api.values.decode(entry.data, entry.flags, encoded_key)
-        return ResultWithTtl(value, ttl_s=inf if entry.ttl is None else entry.ttl)
 
     # --- keys -------------------------------------------------------------------------------------
 
@@ -602,6 +587,8 @@ class CachedCalls:
         yield from self._api.circuit_breaker.guard(self._catalog.record_uncached_call(reason))
 
     def _warn_about_missing_key(self, error: SerializationError, call: Call | None) -> None:
+        from tiercluster.memoize.keys.obstacles import with_all_obstacles  # noqa: PLC0415
+
         caveat = Caveat(RUNS_UNCACHED, why_uncached(error))
         if isinstance(error, UntestedPython):
             # This affects every cached function, so warn only once for all of them.
@@ -653,7 +640,12 @@ class CachedCalls:
                     return stored.value
 
             yield from self._announce_changes([call])
-        return (yield from self._compute_missing(call, claim, started_at, deadline))
+
+        call, outcome = yield from self._computing.compute_missing(
+            call, claim, started_at, deadline
+        )
+        self._count_outcome(call, outcome, started_at)
+        return outcome.value
 
     def _use_stored_variant(
         self, missed_call: Call, choice: Choice, started_at: float
@@ -700,39 +692,6 @@ class CachedCalls:
         (choice,) = yield from self._variants.choose([call], force_search=was_claim_refused)
         return choice
 
-    def _compute_missing(
-        self, call: Call, claim: Claim, started_at: float, deadline: float
-    ) -> Procedure[Any]:
-        """Compute and store a missing result, or wait for another caller that is doing so."""
-        lock = self._lock_for_computing()
-        owned_claim = claim if claim.is_owned else None  # if the read has reserved the key for us
-        loader = self._new_loader(call, owned_claim, is_miss=True)
-        load = load_missing(loader, lock, started_at, deadline)
-        outcome = yield from with_lookup_counted(self._api, load)
-        if outcome.status is Status.ALREADY_CACHED:  # another caller was first
-            yield from claims.withdraw([claim])
-
-        self._count_outcome(loader.call, outcome, started_at)
-        return outcome.value
-
-    def _lock_for_computing(self) -> SingleFlightLock | None:
-        """Return the function's lock, unless this process is not allowed to run the function.
-
-        Such a process would fail while holding the lock, and all the callers that wait for it
-        would then compute at once.
-        """
-        return self._lock if switches.allows_runs() else None
-
-    def _new_loader(
-        self,
-        call: Call,
-        claim: Claim | None = None,
-        mode: str = switches.ON,
-        *,
-        is_miss: bool = False,
-    ) -> CallLoader:
-        return CallLoader(self._decorated, call, self._stored_ttl_s, claim, mode, is_miss=is_miss)
-
     # --- statistics -------------------------------------------------------------------------------
 
     def _count_outcome(self, call: Call, outcome: Outcome, started_at: float) -> None:
@@ -764,65 +723,7 @@ class CachedCalls:
         if self._payoff.was_last_check_slow:
             self._hits.add(self._catalog.keys, call.version, call.check_s)
 
-    # --- renewing and refreshing ------------------------------------------------------------------
-
-    def _renew(self, stale: ResultWithTtl, loader: CallLoader) -> Procedure[Outcome]:
-        """Recompute a result that will soon expire, unless another caller is already doing so.
-
-        This never waits for the lock. A caller that does not get it returns the cached result.
-        """
-        lock = self._lock or RENEWED_LOCK
-        cache_lock, lock_state = lock.new_attempt(self._api, loader.encoded_key)
-        try:
-            return (yield from self._renew_if_lock_is_free(stale, loader, cache_lock, lock_state))
-        except Exception:
-            yield from self._keep_lock_after_failure(cache_lock, loader.encoded_key, lock.ttl_s)
-            raise
-        except BaseException:  # cancelled: nothing is wrong with the function
-            cache_lock.give_up()
-            raise
-
-    def _renew_if_lock_is_free(
-        self, stale: ResultWithTtl, loader: CallLoader, cache_lock: CacheLock, lock_state: LockState
-    ) -> Procedure[Outcome]:
-        """Take the lock, recompute and release it. If it is not granted, keep the stale result."""
-        is_granted = yield from self._api.errors.best_effort(
-            cache_lock.acquire(), fallback=0, consequence="the cached value was returned"
-        )
-        if not is_granted:
-            return Outcome(stale.value, Status.ALREADY_CACHED)
-
-        outcome = yield from self._renew_under_lock(stale, loader, lock_state)
-        with suppress(TierclusterError):  # the background thread retries the release
-            yield from cache_lock.release()
-        return outcome
-
-    def _keep_lock_after_failure(
-        self, cache_lock: CacheLock, encoded_key: bytes, lock_ttl_s: float
-    ) -> Procedure[None]:
-        """After a failed renewal, keep its lock until that expires.
-
-        Other callers then keep using the cached result, instead of each running a failing function.
-        """
-        cache_lock.let_expire()
-
-        # With ``lock=``, a caller that misses waits for the lock's holder. If the result expires
-        # meanwhile, it would wait for us in vain, so leave a marker of our failure.
-        if self._lock:
-            with suppress(TierclusterError):
-                yield from mark_failure(self._api, encoded_key, cache_lock, lock_ttl_s)
-
-    def _renew_under_lock(
-        self, stale: ResultWithTtl, loader: CallLoader, lock_state: LockState
-    ) -> Procedure[Outcome]:
-        """Recompute a stale result, unless the lock's previous holder has just renewed it."""
-        encoded_key = self._api.space.encode_key(loader.call.key)
-        read = self._read_with_ttl(encoded_key, self._api.fetch)
-        current = yield from self._api.errors.or_recompute(read)
-        if current is not None and current.ttl_s > stale.ttl_s:  # a longer TTL means a new result
-            return Outcome(current.value, Status.ALREADY_CACHED)
-        self._log.replacement(loader.call, "expired: this caller renews the stale result")
-        return (yield from loader.compute_and_store(lock_state))
+    # --- refreshing -------------------------------------------------------------------------------
 
     def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
         """Replace the result for these arguments, and delete those of other versions."""
@@ -878,7 +779,8 @@ class CachedCalls:
         yield from self._invalidate_under_former_names(call.args, call.kwargs)
 
         arguments_prefix = call.group_prefix  # All keys for these arguments begin with this.
-        outcome = yield from self._run_and_overwrite(call)
+        _, outcome = yield from self._computing.overwrite(call)
+        yield from self._delete_unreplaced([call], [outcome])
 
         # Another caller may have stored an outdated result first, under any key with that prefix.
         if may_have_other_keys and outcome.status is not Status.STORED:
@@ -899,15 +801,6 @@ class CachedCalls:
         changed in between.
         """
         yield from self._delete_all_versions(call.group_prefix, except_key=call.key)
-
-    def _run_and_overwrite(self, call: Call) -> Procedure[Outcome]:
-        """Run the function and store its result. If storing fails, delete the old result."""
-        self._log.replacement(call, "bypassed: a refresh was requested")
-        loader = self._new_loader(call, mode=switches.REFRESH)
-        without_lock = LockState()
-        outcome = yield from loader.compute_and_store(without_lock)
-        yield from self._delete_unreplaced([call], [outcome])
-        return outcome
 
     def _delete_unreplaced(
         self, calls: Sequence[Call], outcomes: Sequence[Outcome]
@@ -987,6 +880,8 @@ class CachedCalls:
         self, key_prefix: str, except_key: Key = "", *, invalidate_callers: bool = False
     ) -> Procedure[bool]:
         """Delete the results of all code versions for the given `Call.group_prefix`."""
+        from tiercluster.calls import scans  # noqa: PLC0415
+
         delete = scans.delete_group(self._api, key_prefix, except_key)
         if invalidate_callers:
             delete = self._call_tags.invalidate_after(self._api, delete, [key_prefix])
@@ -1026,6 +921,8 @@ class CachedCalls:
 
     def _prune_under_current_name(self, min_unused_s: float, *, is_dry: bool) -> Procedure[int]:
         """Delete the results of code versions unused for this long, and return their number."""
+        from tiercluster.memoize.catalog.pruning import Pruning  # noqa: PLC0415
+
         # Hits are reported with a delay. Send them now, or a version in use might look unused.
         yield from self._hits.report(self._api.options.timeout)
 
@@ -1050,6 +947,8 @@ class CachedCalls:
 
     def _clear_results(self) -> Procedure[int]:
         """Invalidate the function's results for all arguments, and no other keys."""
+        from tiercluster.calls import scans  # noqa: PLC0415
+
         # A key function can return any key, so all its results carry a tag for this purpose.
         if self._keys.own_tag is not None:
             return self._api.tags.invalidate(self._keys.own_tag)
@@ -1128,6 +1027,8 @@ class CachedCalls:
 
     def results(self) -> Procedure[list[CachedResult]]:
         """List the function's stored results."""
+        from tiercluster.memoize.catalog.result_lists import list_results  # noqa: PLC0415
+
         results = yield from list_results(self._catalog, self._keys.scheme.version())
         former_names = yield from self._former_names.find()
         for former in self._as_previously_named(former_names):

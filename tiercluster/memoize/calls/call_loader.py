@@ -15,17 +15,19 @@ from tiercluster.common.stopwatch import Stopwatch
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.inputs.depends_on import UncheckableInput
-from tiercluster.memoize.keys.call import Call
+from tiercluster.memoize.keys.call import Call, can_key_change, has_default_key
 from tiercluster.memoize.keys.errors import ImportedLate
 from tiercluster.operations.steps import Compute, Just, Procedure
 from tiercluster.values.envelopes import Metadata
 
 from .call_log import CallLog
 from .claims import Claim
+from .key_steps import complete_key, repeat_earlier_imports
+from .outcomes import EXCLUDED, Outcome, Status
 from .payoff import NOTICEABLE_CHECK_S
 from .results import CacheFill, RunResults, Storable, StoreContext
-from .runs import Run, begin_run, complete_key, repeat_earlier_imports
-from .single_flight import EXCLUDED, LockState, Outcome, Status
+from .runs import Run, begin_run
+from .single_flight import LockState
 
 if TYPE_CHECKING:
     from .cached_calls import Caching
@@ -123,7 +125,7 @@ class CallLoader:
                 return Outcome(cached.value, Status.ALREADY_CACHED)
 
         if self._is_miss:
-            yield from self._decorated.log.miss(self.call)
+            yield from self._decorated.log.miss(self.call, self._context.explainer)
 
         return (yield from self._fill_cache(lock_state))
 
@@ -266,16 +268,6 @@ def stopwatch_for_run(hashing_s: float) -> Stopwatch:
     If hashing was slow, we need a precise run time to decide whether caching saves time.
     """
     return Stopwatch(is_thorough=hashing_s > NOTICEABLE_CHECK_S)
-
-
-def has_default_key(call: Call) -> bool:
-    """Return whether a call's key was derived from its inputs, rather than given by ``key=``."""
-    return bool(call.group_prefix)
-
-
-def can_key_change(call: Call) -> bool:
-    """Return whether a call's key depends on files, or on modules that a run may import."""
-    return bool(call.has_external_inputs or call.modules_to_import)
 
 
 def reason_not_to_store(decorated: Decorated, value: Any) -> str | None:

@@ -29,6 +29,7 @@ MAX_LABELS: Final = 20  # that are stored with a change
 SETTLED_AFTER_S: Final = 24 * 3600.0
 
 _VALUES = (SymbolKind.GLOBAL, SymbolKind.VARIABLE, SymbolKind.ATTRIBUTE, SymbolKind.DEFAULT)
+ESTIMATE: Final = Effort(max_keys=200_000, sample_size=200)  # the user is waiting for the run
 
 
 class Present(NamedTuple):

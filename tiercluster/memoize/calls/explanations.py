@@ -77,12 +77,14 @@ class Hit(NamedTuple):
 class Explainer:
     """Records the results of one function, and explains its calls by those records."""
 
-    def __init__(self, api: Api, keys: FunctionKeys, trust: Trust, *, is_batched: bool) -> None:
+    def __init__(
+        self, api: Api, keys: FunctionKeys, trust: Trust, catalog: Catalog, *, is_batched: bool
+    ) -> None:
         self._trust = trust
         self._api = api
         self._keys = keys
         self._is_batched = is_batched
-        self.catalog = Catalog(api, keys.prefix)
+        self.catalog = catalog
         self._recent_records: deque[Record] = deque(maxlen=MAX_COMPARED)  # saves a scan per miss
         # By the key of the call's first variant; None once a result was stored after all.
         self._not_stored_reasons = Recent[Key, str | None](MAX_COMPARED)

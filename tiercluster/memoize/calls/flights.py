@@ -22,7 +22,8 @@ from weakref import WeakKeyDictionary
 from tiercluster.common.clock import monotonic
 from tiercluster.common.recent import Recent
 from tiercluster.common.threads import fork_lock
-from tiercluster.memoize.inputs.watching import Watch, active_watches
+from tiercluster.memoize.inputs.active_watches import active_watches
+from tiercluster.memoize.inputs.watching import Watch
 from tiercluster.operations.steps import Pause, Procedure
 
 from .stalls import StallDetector

@@ -26,12 +26,10 @@ from tiercluster.values.serialization import TTL, Default
 from . import claims
 from .claims import Claim, Entry, State
 from .inheritance import Inheritance, Source, SourceApi, add_inherited, current_inheritance
+from .outcomes import Outcome, Status
 from .single_flight import (
     LockState,
-    Outcome,
     SingleFlightLock,
-    Status,
-    first_read_deadline,
     load_missing,
     single_flight_lock,
     with_lookup_counted,
@@ -98,7 +96,7 @@ class ValueLoader:
     def get_or_load(self, lock: SingleFlightLock | None) -> Procedure[Any]:
         """Return the cached value, or else one that this or another caller has computed."""
         started_at = monotonic()
-        deadline = first_read_deadline(self.api)
+        deadline = self.api.first_read_deadline()
 
         # If a cached function is asking for this value, our tags must invalidate its result, too.
         if self._caller is not None:

@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
 from math import inf
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tiercluster.calls.api import Api
 from tiercluster.common.clock import monotonic
@@ -33,7 +33,6 @@ from tiercluster.memoize.catalog.catalog import (
 from tiercluster.memoize.catalog.entry_keys import HISTORY
 from tiercluster.memoize.catalog.hits import Hits
 from tiercluster.memoize.catalog.kept import KeptChanges, name_of_change
-from tiercluster.memoize.catalog.losses import Effort, Loss
 from tiercluster.memoize.catalog.reports import format_duration
 from tiercluster.memoize.catalog.revisions import (
     MAX_REVISIONS,
@@ -47,7 +46,6 @@ from tiercluster.memoize.catalog.revisions import (
     update,
 )
 from tiercluster.memoize.caveats import Caveat
-from tiercluster.memoize.code.assignments import Assignments
 from tiercluster.memoize.inputs.traces import unpack_trace
 from tiercluster.memoize.keys.call import Call, KeptKey
 from tiercluster.memoize.keys.default_keys import DefaultKeys
@@ -59,8 +57,11 @@ from tiercluster.operations.options import arguments_of_environment
 from tiercluster.operations.steps import Procedure, with_deadline, with_one_timeout
 from tiercluster.values.keys import decode_text
 
-from . import changes
-from .changes import Comparison, Present
+if TYPE_CHECKING:
+    from tiercluster.memoize.catalog.losses import Effort, Loss
+
+    from .changes import Comparison
+
 
 RECHECK_S: Final = 10.0  # a running process learns within this time that a change is kept or undone
 COSTLY_CHANGE_S: Final = 60.0  # a change is announced if its results took this long in all
@@ -68,7 +69,6 @@ TIME_OF_USE_STEP_S: Final = 3600.0  # a revision's time of use is written only t
 # A function whose code differs in each call, as with a closure for a callback, is recorded only for
 # this many codes in each `REWRITE_INTERVAL_S`.
 MAX_RECORDED_CODES: Final = 16
-ESTIMATE: Final = Effort(max_keys=200_000, sample_size=200)  # the user is waiting for the run
 
 _SETS_ASIDE = "does not use its stored results, because of a change to the {}"
 
@@ -264,6 +264,10 @@ class FunctionHistory:
 
         Unless the caller ``trusts_history``, only the call's own dependencies are looked at.
         """
+        from tiercluster.memoize.code.assignments import Assignments  # noqa: PLC0415
+
+        from . import changes  # noqa: PLC0415
+
         description = self.keys.describe(call)
         checker = self._scheme.input_checker
         version_reader: Callable[[Dependency], str | None]
@@ -277,7 +281,7 @@ class FunctionHistory:
         def has_other_choices(revision: Revision) -> bool:
             return bool(description.find_chosen_values(revision, self.revisions, assignments))
 
-        present = Present(
+        present = changes.Present(
             revision=description.with_source(),
             symbols=shorten_digests(self._scheme.symbols(call)),
             read_version=cache(version_reader),
@@ -296,6 +300,8 @@ class FunctionHistory:
     def price(
         self, call: Call, comparison: Comparison, effort: Effort | None
     ) -> Procedure[list[Loss]]:
+        from . import changes  # noqa: PLC0415
+
         revision = self.keys.describe(call).revision
         return changes.price(self._catalog, self.kept, comparison, revision, effort)
 
@@ -320,13 +326,15 @@ class FunctionHistory:
         return is_offered
 
     def _announce(self, call: Call, *, at_any_cost: bool) -> Procedure[bool]:
+        from . import changes  # noqa: PLC0415
+
         comparison = yield from self.compare(call, trusts_history=False)
         if comparison.is_in_sweep or not comparison.changes:
             return False
         if any(self._is_announced(change, self._history) for change in comparison.changes):
             return True
 
-        losses = yield from self.price(call, comparison, ESTIMATE)
+        losses = yield from self.price(call, comparison, changes.ESTIMATE)
         loss = max(losses, key=lambda each: each.cost_s)
         change = comparison.changes[losses.index(loss)]
 
@@ -358,6 +366,8 @@ class FunctionHistory:
 
     def offer(self, call: Call) -> Procedure[str | None]:
         """Return the command that keeps the results from before the latest change, if any can."""
+        from . import changes  # noqa: PLC0415
+
         comparison = yield from self.compare(call, trusts_history=False)
         if not comparison.changes or changes.why_not_keepable(comparison.changes[0]):
             return None

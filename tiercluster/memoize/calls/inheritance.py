@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Container, Iterable, Mapping, 
 from contextlib import suppress
 from contextvars import ContextVar
 from math import inf
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary
 
 from tiercluster.calls.api import Api
@@ -29,13 +29,15 @@ from tiercluster.common.threads import fork_lock
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.catalog.call_tags import CallTags
 from tiercluster.memoize.hidden_inputs import HiddenInput
-from tiercluster.memoize.inputs.executed_code import record_inner_function
-from tiercluster.memoize.inputs.watching import Watch, innermost_watch, record_cached_call
-from tiercluster.memoize.keys.loaders import Inherited, InheritedByFunction
+from tiercluster.memoize.inputs.active_watches import innermost_watch, record_cached_call
 from tiercluster.operations.operations import GetOp
 from tiercluster.operations.steps import Just, Procedure, with_one_timeout
 from tiercluster.values.envelopes import MAX_TAGS, Envelope, Metadata, Tokens, tag_ids
 from tiercluster.values.keys import Key, fallback_tag_id
+
+if TYPE_CHECKING:
+    from tiercluster.memoize.inputs.watching import Watch
+    from tiercluster.memoize.keys.loaders import Inherited, InheritedByFunction
 
 _FindExpired = Callable[[Mapping[bytes, bytes]], Procedure[set[bytes]]]
 
@@ -45,7 +47,7 @@ _OPTIONAL = Metadata(is_optional=True)
 _REMEDY = "Give this function a ttl= or tags= that fit its data"
 
 _current = ContextVar["Inheritance | None"]("tiercluster_inheritance", default=None)
-_inheritance_of_watch = WeakKeyDictionary[Watch, "Inheritance"]()
+_inheritance_of_watch = WeakKeyDictionary["Watch", "Inheritance"]()
 
 
 class Source:
@@ -178,6 +180,8 @@ class Inheritance:
             tags: The user's tags for each inner call.
             calls: What identifies the arguments of each inner call; None if that is unknown.
         """
+        from tiercluster.memoize.inputs.executed_code import record_inner_function  # noqa: PLC0415
+
         self._called_functions.add(source.name)
 
         # The call may come from a helper under `functools.cache`, which keeps the inner result for
@@ -244,6 +248,8 @@ class Inheritance:
 
     def pass_on_to_loader(self, inherited_by_function: InheritedByFunction) -> None:
         """Add what this run has inherited to what a loader passes on to later runs."""
+        from tiercluster.memoize.keys.loaders import Inherited  # noqa: PLC0415
+
         inherited = inherited_by_function.setdefault(self._source, Inherited())
         inherited.tokens = self._tokens | inherited.tokens
         inherited.is_complete &= self.is_complete

@@ -54,11 +54,12 @@ from tiercluster.memoize.code.origins import (
 from tiercluster.memoize.hashing.fingerprints import LRU_CACHE_WRAPPER
 from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs import events
+from tiercluster.memoize.inputs.active_watches import Caller, watches_of_file
 from tiercluster.memoize.inputs.callers import CodeRole, find_caller, role_of
 from tiercluster.memoize.inputs.earlier_runs import FIRST_VALUES, InputsByCaller, add_bounded
 from tiercluster.memoize.inputs.files import ABSENT, status_of
 from tiercluster.memoize.inputs.named_files import CallStrings
-from tiercluster.memoize.inputs.watching import Caller, CodeId, Execution, Watch, watches_of_file
+from tiercluster.memoize.inputs.watching import CodeId, Execution, Watch
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.call_strings import collect_call_strings
 from tiercluster.memoize.keys.default_keys import DefaultKeys

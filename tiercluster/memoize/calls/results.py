@@ -28,7 +28,7 @@ from tiercluster.calls.error_policy import NOT_CACHED
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.records import Record
-from tiercluster.memoize.caveats import Caveat
+from tiercluster.memoize.caveats import RUNS_UNCACHED, Caveat
 from tiercluster.memoize.inputs.input_checks import double_inputs
 from tiercluster.memoize.inputs.result_paths import contains_path
 from tiercluster.memoize.inputs.traces import Input, Trace, repack_with_ttl, unpack_trace
@@ -48,17 +48,17 @@ from .claims import Claim, Entry, State
 from .explanations import Explainer
 from .history import FunctionHistory
 from .inheritance import Inheritance, Source, add_inherited
+from .outcomes import Outcome, Status
 from .previews import preview_arguments
 from .result_writer import EncodedResult, ResultWriter
 from .runs import Exclusions
-from .single_flight import LockState, Outcome, Status
+from .single_flight import LockState
 from .variants import Variants
 
 SEE_THE_LOG: Final = (
     "it ran, but its result could not be stored; see the warnings of the 'tiercluster' logger"
 )
 
-RUNS_UNCACHED: Final = "runs without the cache: {}"
 
 _new = tuple.__new__  # Hot path: this takes a third of the time of a named tuple's constructor.
 _FAILED = (Status.UNPREPARED, Status.NOT_STORED)

@@ -21,13 +21,13 @@ from queue import LifoQueue, PriorityQueue, SimpleQueue
 from typing import Any, Protocol
 
 from tiercluster.errors import SerializationError
-from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.code.origins import globals_in, is_user_code
 from tiercluster.memoize.hashing.clients import receiving_cookies
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs import environment, patches
+from tiercluster.memoize.inputs.active_watches import Caller
 from tiercluster.memoize.inputs.earlier_runs import CONNECTIONS, LIBRARY_VARIABLES
 from tiercluster.memoize.inputs.generators import holds_random_query
 from tiercluster.memoize.inputs.input_checks import InputChecker
@@ -43,7 +43,7 @@ from tiercluster.memoize.inputs.traces import (
     Trace,
     secret_input,
 )
-from tiercluster.memoize.inputs.watching import Caller, Watch
+from tiercluster.memoize.inputs.watching import Watch
 from tiercluster.memoize.inputs.workers import REMOTE_EXECUTORS, WorkerDetector, has_initializer
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.call_strings import collect_call_strings
@@ -59,12 +59,13 @@ from tiercluster.memoize.keys.loaders import Loaders
 from tiercluster.memoize.keys.other_caches import find_other_caches
 from tiercluster.memoize.keys.stale_memos import check_memos
 from tiercluster.memoize.reach.imports import is_loaded
-from tiercluster.operations.steps import Compute, FileWork, Procedure, YieldToEventLoop
+from tiercluster.operations.steps import Compute, FileWork, Procedure
 from tiercluster.values.classes import current_scope
 
 from . import flights
 from .draws import DrawDetector
 from .inheritance import current_inheritance, follow_into_threads
+from .key_steps import complete_key, yield_to_event_loop
 from .overwritten_outputs import warn_about_overwritten_outputs
 from .payoff import NOTICEABLE_CHECK_S
 from .plugins import PluginInputs
@@ -756,36 +757,3 @@ def _finished[T](result: T) -> Procedure[T]:
     """Return a procedure that takes no steps, and has this result."""
     yield from ()  # This makes the function a generator.
     return result
-
-
-# --- steps that callers take around a run ---------------------------------------------------------
-
-
-def yield_to_event_loop() -> Procedure[None]:
-    """Let the event loop run before a slow check, so that many checks in a row do not stall it.
-
-    The check cannot move to a thread: it would miss torch's modes there, and other tasks could
-    change what it reads.
-    """
-    if not switches.is_strict():
-        yield YieldToEventLoop(0.0)
-
-
-def complete_key(keys: FunctionKeys, call: Call) -> Procedure[Call]:
-    """Read the files and URLs of a call that has no key yet, without blocking an event loop."""
-    if not call.key:
-        yield FileWork(partial(keys.scheme.complete, call))
-    return call
-
-
-def repeat_earlier_imports(keys: FunctionKeys, catalog: Catalog, call: Call) -> Procedure[Call]:
-    """Import the modules that an earlier run of this call imported, and derive its key again.
-
-    That run stored its result under a key that covers those modules.
-    """
-    if not (call.modules_to_import and isinstance(keys.scheme, DefaultKeys)):
-        return call
-
-    modules = yield from catalog.read_imports(keys.scheme.imports_id([call]))
-    extended_call = keys.scheme.with_imports(call, modules)
-    return (yield from complete_key(keys, extended_call))

@@ -25,10 +25,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
-from enum import Enum, auto
 from itertools import chain
-from math import inf
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 from xxhash import xxh3_128_digest
 
@@ -51,6 +49,7 @@ from tiercluster.values.keys import Key
 
 from . import flights
 from .flights import Ending, Flight
+from .outcomes import EXCLUDED, Outcome, Status
 
 LOCK_NAME_PREFIX = b"m"
 FAILURE_MARKER_PREFIX = b"f"
@@ -66,7 +65,6 @@ POLL_BACKOFF_FACTOR = 1.5
 ABSENT_VERSION = 0  # the version that the store reports for a key without an entry
 # After waiting in vain for this many runs in their own process, callers all compute at once.
 MAX_FAILED_FLIGHTS = 2
-EXCLUDED = "its result was excluded by unless= or cache_none="  # a reason of an `Outcome`
 STORE_RETRY_INTERVAL_S = 0.5  # between a holder's tries to store its value
 
 _LOCK_LOST_WARNING = (
@@ -84,17 +82,6 @@ _log = logging.getLogger("tiercluster")
 _enclosing_locks: ContextVar[tuple[CacheLock, ...]] = ContextVar("enclosing locks", default=())
 
 
-class Status(Enum):
-    """Whether the value that a miss has produced is now in the cache."""
-
-    ALREADY_CACHED = auto()  # another caller has stored one, so ours was not computed
-    STORED = auto()
-    DEFERRED = auto()  # to be stored when the outage is over
-    SUPERSEDED = auto()  # not stored, only because its key has changed during the computation
-    UNPREPARED = auto()  # not stored, because claiming its key or reading its tags had failed
-    NOT_STORED = auto()  # for any other reason
-
-
 _ENDINGS = {
     Status.ALREADY_CACHED: Ending.STORED,
     Status.STORED: Ending.STORED,
@@ -103,18 +90,6 @@ _ENDINGS = {
     Status.UNPREPARED: Ending.UNCACHEABLE,
     Status.NOT_STORED: Ending.UNCACHEABLE,
 }
-
-
-class Outcome(NamedTuple):
-    """The value that a miss has produced, and whether it was stored.
-
-    Attributes:
-        reason: Why the status is `Status.NOT_STORED`, if `explain` can tell.
-    """
-
-    value: Any
-    status: Status
-    reason: str | None = None
 
 
 class Loader(Protocol):
@@ -314,16 +289,6 @@ def with_lookup_counted(api: Api, load: Procedure[Outcome]) -> Procedure[Outcome
         api.lookups.count(is_hit=is_hit)
 
 
-def first_read_deadline(api: Api) -> float:
-    """Return the monotonic time by which the first read of a call that starts now must end.
-
-    With ``on_error="miss"``, a read that takes the whole timeout means that the cluster is not
-    answering. `load_missing` then computes at once, instead of losing more time on the lock.
-    Otherwise there is no such limit: callers wait for each holder of a fixed lock in turn.
-    """
-    return api.new_deadline() if api.options.misses_on_error else inf
-
-
 def load_missing(
     loader: Loader, lock: SingleFlightLock | None, started_at: float, deadline: float
 ) -> Procedure[Outcome]:
@@ -334,7 +299,7 @@ def load_missing(
         lock: The caller's option. With it, a caller waits until ``deadline`` plus the longest time
             for which the lock may be held.
         started_at: The monotonic time before the read that has missed.
-        deadline: From `first_read_deadline`. Once it has passed, the caller waits for nobody.
+        deadline: From `Api.first_read_deadline`. After it, the caller waits for nobody.
     """
     if monotonic() >= deadline:
         return loader.compute_and_store(LockState())

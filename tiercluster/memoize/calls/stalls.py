@@ -13,7 +13,8 @@ from types import FrameType
 from typing import Any, Final
 
 from tiercluster.common.clock import monotonic
-from tiercluster.memoize.inputs.watching import Watch, has_busy_threads
+from tiercluster.memoize.inputs.active_watches import has_busy_threads
+from tiercluster.memoize.inputs.watching import Watch
 
 MAX_BLOCKED_S: Final = 2.0
 _CALL_INSTRUCTIONS = 6  # from loading ``acquire`` to calling it, with up to two arguments

@@ -13,10 +13,12 @@ These terms are used throughout the package:
 While the function runs:
 
     patches        installs the audit hook and the wrappers, such as `path_wrappers`
+    targets        the functions that those wrap
     job_wrappers   sees the work that is sent to other threads and processes
     events         interprets what they report, with the help of `callers`
     executed_code  sees which of the user's functions run
     watching       collects that for each run
+    active_watches knows for which runs a thread or task works
     earlier_runs   remembers the settings that a library has read only once
     kept_files     remembers the files that a library has found by itself, and may keep
     template_context  sees the variables that Flask supplies to a template

@@ -20,7 +20,7 @@ from tiercluster.memoize.code.origins import (
 )
 from tiercluster.platforms.paths import slashed
 
-from .watching import Caller, run_job
+from .active_watches import Caller, run_job
 
 _PATH_WRAPPERS_FILE = f"{THIS_LIBRARY}memoize/inputs/path_wrappers.py"
 _EVENT_LOOP_FILE = "/asyncio/events.py"

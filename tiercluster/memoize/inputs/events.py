@@ -27,6 +27,17 @@ from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.platforms.paths import os_path, slashed
 
 from . import environment, files, kept_files, watching
+from .active_watches import (
+    RUNNING,
+    Caller,
+    active_watches,
+    assign_thread,
+    innermost_watch,
+    record_network_use,
+    record_program,
+    watches_of_file,
+    watches_of_variable,
+)
 from .callers import (
     find_caller,
     find_caller_for_file,
@@ -39,15 +50,7 @@ from .earlier_runs import CONNECTIONS, LIBRARY_VARIABLES
 from .files import Listing
 from .library_variables import may_affect_result
 from .reader_calls import READER
-from .watching import (
-    Caller,
-    VariableRead,
-    Watch,
-    active_watches,
-    innermost_watch,
-    watches_of_file,
-    watches_of_variable,
-)
+from .watching import VariableRead, Watch
 
 _THREAD_POOL_MODULE = "concurrent.futures.thread"
 _SINGLE_VARIABLE_METHODS = ("get", "__contains__")  # of `os.environ`; copying it calls neither
@@ -357,7 +360,7 @@ def on_stringified_path(text: object) -> None:
     This is called for ``str(path)``, and for the results of `os.path.join` and ``expanduser``.
     """
     calling_frame = sys._getframe(1).f_back  # Frame 1 is our wrapper.
-    if type(text) is not str or not watching.RUNNING:
+    if type(text) is not str or not RUNNING:
         return
 
     try:
@@ -412,7 +415,7 @@ def _record_stringified_path(frame: FrameType | None, text: str) -> None:
 
 def _record_path_for_other_threads(path: str) -> None:
     """Tell the cached functions in other threads about a path, as this thread may work for them."""
-    for watch in list(watching.RUNNING):
+    for watch in list(RUNNING):
         watch.record_stringified_path_of_other_thread(path)
 
 
@@ -464,7 +467,7 @@ def _record_command(frame: FrameType, command: Any) -> None:
     _record_command_words(arguments, words)
     if words:
         started_by = _who_chose_program(frame, caller)
-        watching.record_program(_program_name(words), started_by)
+        record_program(_program_name(words), started_by)
 
 
 def _decode_arguments(command: Any) -> list[str]:
@@ -509,7 +512,7 @@ def _program_name(words: list[str]) -> str:
 @handles("socket.connect", "http.client.send")
 def _on_network_use(frame: FrameType, *details: object) -> None:
     if find_caller(frame) is not None:
-        watching.record_network_use()
+        record_network_use()
         CONNECTIONS.remember(frame, used=True, for_library=False)
 
 
@@ -527,7 +530,7 @@ def on_thread_start(thread: threading.Thread) -> None:
     if starter is not None and starter.f_globals.get("__name__") == _THREAD_POOL_MODULE:
         return
     with _deferring_bugs():
-        watching.assign_thread(thread, watches)
+        assign_thread(thread, watches)
 
 
 # --- imports and pickles --------------------------------------------------------------------------

@@ -29,8 +29,9 @@ from tiercluster.common.threads import fork_lock
 from tiercluster.memoize.code.origins import THIS_LIBRARY, file_of, is_user_code, is_user_frame
 from tiercluster.values.classes import SCRIPTS
 
+from .active_watches import RUNNING, active_watches
 from .callers import CodeRole, role_of
-from .watching import RUNNING, CodeId, Execution, Watch, active_watches
+from .watching import CodeId, Execution, Watch
 
 # The others are meant for debuggers, coverage and profilers. Hypothesis asks for 3.
 TOOL_IDS: Final = (4, 5, 3)

@@ -17,9 +17,10 @@ from tiercluster.platforms.files import open_for_writing
 from tiercluster.platforms.paths import os_path
 
 from . import file_hashes, files
+from .active_watches import Caller
 from .files import path_and_parents
 from .named_files import CallStrings
-from .watching import Caller, Watch
+from .watching import Watch
 
 MIN_CLOCK_STEP_NS: Final = 10**9  # A smaller difference between two clocks may be a slow reading.
 

@@ -32,6 +32,7 @@ from tiercluster.memoize.code.origins import is_in_library
 from tiercluster.platforms.paths import SHARED_TEMP, is_remote, os_path, slashed
 
 from . import environment, file_hashes, files, secret_hashes
+from .active_watches import Caller
 from .file_changes import FileChanges
 from .file_choices import SOURCE_TYPES, FileChoices
 from .files import ABSENT, EMPTY, Listing, is_specific_path, path_and_parents
@@ -44,7 +45,7 @@ from .passed_paths import MAX_MISSING_PATHS, PassedPaths
 from .private_names import SecretFilter, has_common_suffix, is_clearly_path
 from .traces import Kind
 from .value_strings import strings_in
-from .watching import Caller, FileRead, ListingResult, Watch
+from .watching import FileRead, ListingResult, Watch
 
 # If the files of one group are larger in total, only their stamps are checked.
 MAX_HASHED_BYTES: Final = 2**30

@@ -13,7 +13,7 @@ from dataclasses import replace
 from fnmatch import fnmatchcase
 from functools import lru_cache
 from importlib import import_module
-from typing import Final, NamedTuple, assert_never
+from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
 
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.libraries import PYTHON, is_installed_module
@@ -23,20 +23,20 @@ from tiercluster.platforms.machines import host_name
 from tiercluster.platforms.paths import os_path, slashed
 
 from . import doubles, environment, files, generators, memo_values, secret_hashes
-from .depends_on import UncheckableInput
-from .earlier_runs import FIRST_VALUES
-from .files import Listing
-from .folders import Folder
-from .result_paths import private_prefixes_of
-from .traces import HASHED, ON_DISK, STATE_BYTES, Input, Kind, Root, Trace, unpack_trace
-from .watching import (
+from .active_watches import (
     Caller,
-    Watch,
     is_watched,
     record_network_use,
     watches_of_file,
     watches_of_variable,
 )
+from .depends_on import UncheckableInput
+from .files import Listing
+from .folders import Folder
+from .traces import HASHED, ON_DISK, STATE_BYTES, Input, Kind, Root, Trace, unpack_trace
+
+if TYPE_CHECKING:
+    from .watching import Watch
 
 
 class InputChecker(NamedTuple):
@@ -66,6 +66,8 @@ class InputChecker(NamedTuple):
 
     def private_path_prefixes(self) -> frozenset[str]:
         """Return the path prefixes that are specific to this user or checkout of the project."""
+        from .result_paths import private_prefixes_of  # noqa: PLC0415
+
         return private_prefixes_of(self.project, user_home_prefixes())
 
     def tie_to_checkout(self, data: bytes) -> bytes:
@@ -374,6 +376,8 @@ def _report_secret_if_variable(watch: Watch, name: str) -> None:
 
 def _is_as_if_not_loaded(recorded: Input, state: bytes | None) -> bool:
     """Return whether a result needs no value of a plugin's global, and that still has its first."""
+    from .earlier_runs import FIRST_VALUES  # noqa: PLC0415
+
     if recorded.kind is not Kind.GLOBAL or files.ABSENT not in recorded.states or not state:
         return False
     return FIRST_VALUES.includes(os.fsdecode(recorded.name), state)

@@ -14,9 +14,15 @@ from typing import Any, Final
 
 from tiercluster.values.classes import derives_from
 
-from . import watching
+from .active_watches import (
+    RUNNING,
+    Caller,
+    active_watches,
+    bind_to_active_watches,
+    is_watched,
+    watches_of_name,
+)
 from .callers import find_caller, outermost_standard_function
-from .watching import Caller
 from .workers import live_interpreters, live_workers, note_importing_worker
 
 # The entries of ``untracked`` that declare such receivers.
@@ -32,12 +38,12 @@ def wrap_thread_executor(submit: Callable[..., Any]) -> Callable[..., Any]:
     def watched(pool: Any, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if derives_from(type(pool), _INTERPRETER_POOL):
             # Its jobs are copied to other interpreters, which we see no more than other processes.
-            for watch in watching.active_watches():
+            for watch in active_watches():
                 watch.has_workers = True
                 note_importing_worker(watch.began_ns)
             _record_receivers(live_interpreters())
             return submit(pool, fn, *args, **kwargs)
-        return submit(pool, watching.bind_to_active_watches(fn), *args, **kwargs)
+        return submit(pool, bind_to_active_watches(fn), *args, **kwargs)
 
     return watched
 
@@ -57,7 +63,7 @@ def wrap_pool_method(method: Callable[..., Any]) -> Callable[..., Any]:
 
     def watched(pool: Any, /, func: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if derives_from(type(pool), "multiprocessing.pool:ThreadPool"):
-            return method(pool, watching.bind_to_active_watches(func), *args, **kwargs)
+            return method(pool, bind_to_active_watches(func), *args, **kwargs)
         _record_receivers(list(pool._pool))
         return method(pool, func, *args, **kwargs)
 
@@ -68,7 +74,7 @@ def wrap_send_to_process(send: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap the method that writes to a queue or a pipe of `multiprocessing`."""
 
     def watched(channel: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if watching.is_watched() and _is_called_by_user(sys._getframe(1)):
+        if is_watched() and _is_called_by_user(sys._getframe(1)):
             _record_receivers(live_workers())  # Any of them may read from the channel.
         return send(channel, *args, **kwargs)
 
@@ -79,8 +85,8 @@ def wrap_queue_put(put: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap `queue.Queue.put`, to note the queues that the user's code fills during a run."""
 
     def watched(queue: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if watching.is_watched() and _is_called_by_user(sys._getframe(1)):
-            for watch in watching.watches_of_name(OLDER_THREADS):
+        if is_watched() and _is_called_by_user(sys._getframe(1)):
+            for watch in watches_of_name(OLDER_THREADS):
                 watch.filled_queues[id(queue)] = queue
         return put(queue, *args, **kwargs)
 
@@ -94,8 +100,8 @@ def wrap_queue_take(take: Callable[[Any], Any]) -> Callable[[Any], Any]:
     """
 
     def watched(queue: Any) -> Any:
-        for watch in list(watching.RUNNING):
-            if id(queue) in watch.filled_queues and watch not in watching.active_watches():
+        for watch in list(RUNNING):
+            if id(queue) in watch.filled_queues and watch not in active_watches():
                 watch.has_unwatched_thread = True
         return take(queue)
 
@@ -109,5 +115,5 @@ def _is_called_by_user(frame: FrameType) -> bool:
 
 
 def _record_receivers(workers: Iterable[Any]) -> None:
-    for watch in watching.watches_of_name(OLDER_PROCESSES):
+    for watch in watches_of_name(OLDER_PROCESSES):
         watch.receiving_workers.update(workers)

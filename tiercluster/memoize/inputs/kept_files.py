@@ -24,10 +24,11 @@ from tiercluster.memoize.code.origins import globals_in, is_user_frame
 from tiercluster.platforms.paths import os_path
 
 from . import files
+from .active_watches import Caller, innermost_watch
 from .callers import CodeRole, role_of
 from .file_changes import is_edited_since
 from .named_files import CallStrings
-from .watching import MAX_WATCHED, Caller, FileRead, Watch, innermost_watch
+from .watching import MAX_WATCHED, FileRead, Watch
 
 # Code that uses only these parts of Django gets neither templates nor rows from it.
 _DJANGO_UTILITIES = ("django.utils", "django.conf")

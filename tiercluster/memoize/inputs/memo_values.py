@@ -36,9 +36,9 @@ from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.hashing.states import is_compared_by_identity, is_stdlib_class
 from tiercluster.values.classes import attributes, module_of
 
+from .active_watches import RUNNING
 from .files import ABSENT
 from .value_strings import plain_strings_in
-from .watching import RUNNING
 
 MAX_ENTRIES: Final = 256  # of one function; with more that could change, no result is stored
 UNHASHABLE: Final = b"unhashable"

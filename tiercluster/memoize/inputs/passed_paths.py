@@ -23,11 +23,12 @@ from typing import Any, Final
 
 from tiercluster.platforms.paths import os_path
 
+from .active_watches import Caller
 from .files import is_specific_path
 from .named_files import CallStrings
 from .native_readers import may_read_unseen
 from .value_strings import strings_in
-from .watching import Caller, Watch
+from .watching import Watch
 from .workers import REMOTE_EXECUTORS
 
 MAX_MISSING_PATHS: Final = 32  # passed paths that do not exist, each of which takes a listing

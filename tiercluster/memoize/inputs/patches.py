@@ -13,21 +13,17 @@ hook and the wrappers of `os` use no global before they have ruled that out.
 
 from __future__ import annotations
 
-import builtins
 import genericpath
-import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures.thread import ThreadPoolExecutor
 from functools import cache, partial
-from importlib import _bootstrap, util
+from importlib import util
 from operator import itemgetter
-from pathlib import PurePath
-from queue import Queue
 from typing import Any, Final
 
-from tiercluster.common.patching import Patch
+from tiercluster.common.patching import Patch, Target
 from tiercluster.common.threads import fork_lock
 from tiercluster.memoize.code.lazy_imports import load_own_imports
 from tiercluster.operations.steps import Compute, Procedure
@@ -35,8 +31,9 @@ from tiercluster.platforms.paths import NATIVE_TESTS
 from tiercluster.platforms.portable import system
 from tiercluster.values.classes import class_named
 
-from . import events, executed_code, job_wrappers, path_wrappers, template_context, watching
-from .watching import RUNNING, Watch
+from . import events, executed_code, job_wrappers, path_wrappers, targets, template_context
+from .active_watches import RUNNING, activate, deactivate
+from .watching import Watch
 
 
 def running(watch: Watch, step: Compute) -> Procedure[Any]:
@@ -68,7 +65,7 @@ def _start_watching(watch: Watch) -> None:
         _add_audit_hook()
         if RUNNING:
             _check_patches()
-        watching.begin(watch)
+        activate(watch)
         executed_code.arm_for(watch)
         _patch_newly_loaded_classes()
         for patch in _all_patches:
@@ -80,7 +77,7 @@ def _stop_watching(watch: Watch) -> None:
     with fork_lock():
         if watch in RUNNING:
             _check_patches()
-        watching.end(watch)
+        deactivate(watch)
         if not RUNNING:
             _remove_patches()
 
@@ -95,7 +92,7 @@ def _patch_newly_loaded_classes() -> None:
         cls = class_named(f"{module}:{class_name}")
         if cls is not None:  # Another thread may still be importing the module.
             _waiting_modules.discard(module)
-            _all_patches.extend(Patch(cls, method, wrap) for method in methods)
+            _all_patches.extend(Patch(Target(cls, method), wrap) for method in methods)
 
 
 def _remove_patches() -> None:
@@ -117,7 +114,7 @@ def _end_inherited_runs() -> None:
     """Stop watching in the child of a fork, where the runs of the parent may never end."""
     for watch in list(RUNNING):
         watch.interruption = "the process forked"
-        watching.end(watch)
+        deactivate(watch)
     _remove_patches()
 
 
@@ -235,21 +232,21 @@ def _wrap_import_check(check: Callable[..., None]) -> Callable[..., None]:
 
 
 PATCHES: Final = (
-    Patch(os, "stat", _WatchedStat),
-    Patch(os, "lstat", _WatchedStat),
-    Patch(os, "access", _WatchedStat),
-    Patch(PurePath, "__str__", path_wrappers.wrap_conversion),
-    Patch(os.path, "expanduser", path_wrappers.wrap_conversion),
-    Patch(os.path, "join", path_wrappers.wrap_join),
-    Patch(os._Environ, "__getitem__", _wrap_environ_getitem),
-    Patch(os._Environ, "__iter__", _wrap_environ_iter),
-    Patch(threading.Thread, "start", _wrap_thread_start),
-    Patch(ThreadPoolExecutor, "submit", job_wrappers.wrap_thread_executor),
-    Patch(Queue, "put", job_wrappers.wrap_queue_put),
-    Patch(Queue, "_get", job_wrappers.wrap_queue_take),
-    Patch(_bootstrap, "_sanity_check", _wrap_import_check),
-    Patch(builtins, "__import__", path_wrappers.wrap_import),
-    *(Patch(os.path, name, _portable_test) for name in NATIVE_TESTS.values()),
+    Patch(targets.STAT, _WatchedStat),
+    Patch(targets.LSTAT, _WatchedStat),
+    Patch(targets.ACCESS, _WatchedStat),
+    Patch(targets.PATH_TO_TEXT, path_wrappers.wrap_conversion),
+    Patch(targets.EXPAND_USER, path_wrappers.wrap_conversion),
+    Patch(targets.JOIN, path_wrappers.wrap_join),
+    Patch(targets.READ_VARIABLE, _wrap_environ_getitem),
+    Patch(targets.LIST_VARIABLES, _wrap_environ_iter),
+    Patch(targets.START_THREAD, _wrap_thread_start),
+    Patch(Target(ThreadPoolExecutor, "submit"), job_wrappers.wrap_thread_executor),
+    Patch(targets.QUEUE_PUT, job_wrappers.wrap_queue_put),
+    Patch(targets.QUEUE_TAKE, job_wrappers.wrap_queue_take),
+    Patch(targets.IMPORT_CHECK, _wrap_import_check),
+    Patch(targets.IMPORT, path_wrappers.wrap_import),
+    *(Patch(test, _portable_test) for test in targets.NATIVE_FILE_TESTS),
 )
 
 # The class, its methods and their wrapper, by module. Importing these modules would take too long,

@@ -37,6 +37,7 @@ from . import (
     secret_hashes,
     template_context,
 )
+from .active_watches import Caller
 from .file_rules import FileInput, FileRules
 from .files import ABSENT, is_specific_path, path_and_parents
 from .input_checks import InputChecker
@@ -47,7 +48,7 @@ from .native_readers import native_readers_among
 from .relocation import Location, Relocator
 from .traces import HASHED, STATE_BYTES, Input, InputId, Kind, Root, secret_input
 from .value_strings import plain_strings_in, strings_in
-from .watching import Caller, VariableRead, Watch
+from .watching import VariableRead, Watch
 from .worker_inputs import WorkerInputs
 
 _FILE_READER = re.compile(r"(read|scan)_(csv|parquet|ipc|(nd)?json|avro|table|file)|imread")

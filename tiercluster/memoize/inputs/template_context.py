@@ -12,7 +12,8 @@ from typing import Any
 
 from tiercluster.memoize.hidden_inputs import HiddenInput
 
-from .watching import Watch, active_watches
+from .active_watches import active_watches
+from .watching import Watch
 
 # Flask and its usual extensions offer these to every template.
 _NAMES = frozenset(

@@ -20,10 +20,11 @@ from tiercluster.platforms.paths import os_path
 from tiercluster.platforms.processes import environment_of
 
 from . import workers
+from .active_watches import Caller
 from .file_changes import is_edited_since
 from .job_wrappers import OLDER_PROCESSES
 from .named_files import CallStrings
-from .watching import Caller, Watch
+from .watching import Watch
 
 
 class WorkerInputs:

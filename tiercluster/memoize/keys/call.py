@@ -230,3 +230,13 @@ def _distinct_code_of(calls: Sequence[Call]) -> list[Reach]:
 def _earliest_file_hashes(calls: Sequence[Call]) -> dict[str, bytes]:
     """Return the hash of each file, taken from the first of these calls that has hashed it."""
     return {path: digest for call in reversed(calls) for path, digest in call.files.items()}
+
+
+def has_default_key(call: Call) -> bool:
+    """Return whether a call's key was derived from its inputs, rather than given by ``key=``."""
+    return bool(call.group_prefix)
+
+
+def can_key_change(call: Call) -> bool:
+    """Return whether a call's key depends on files, or on modules that a run may import."""
+    return bool(call.has_external_inputs or call.modules_to_import)

@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from weakref import ref
 
 from tiercluster.common.clock import cpu_time, monotonic
@@ -31,8 +31,8 @@ from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.hashing.fingerprints import Hasher
 from tiercluster.memoize.hashing.models import torch_mode
 from tiercluster.memoize.inputs import doubles, environment, files
+from tiercluster.memoize.inputs.active_watches import is_watched
 from tiercluster.memoize.inputs.input_checks import InputChecker
-from tiercluster.memoize.inputs.watching import is_watched
 from tiercluster.memoize.reach.findings import LibraryUse
 from tiercluster.memoize.reach.identities import find_shared_objects
 from tiercluster.memoize.reach.imports import load
@@ -50,7 +50,9 @@ from .errors import ImportedLate, NoKey, UntestedPython
 from .external_inputs import ExternalInputs
 from .key_settings import KeySettings
 from .library_inputs import LibraryInputs
-from .plain_items import PlainItemCall, PlainItemCalls, PlainItems
+
+if TYPE_CHECKING:
+    from .plain_items import PlainItemCalls
 
 # The answers of `DefaultKeys.slowest_input` that do not name a value.
 CODE: Final = "its code"
@@ -499,6 +501,8 @@ class DefaultKeys:
         Returns:
             A call for each item, or None if some item is not a string or number.
         """
+        from .plain_items import PlainItemCall, PlainItemCalls, PlainItems  # noqa: PLC0415
+
         if not self._primitive_types().issuperset(map(type, items)):
             return None
         if not shared.key:

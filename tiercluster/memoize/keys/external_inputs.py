@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from copy import copy
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.digests import digest_of
@@ -15,13 +15,15 @@ from tiercluster.memoize.hashing.references import DataPath
 from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs import files
 from tiercluster.memoize.inputs.depends_on import DependsOn
-from tiercluster.memoize.inputs.watching import Watch
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.platforms.paths import os_path
 
 from .call import Call
 from .errors import NoKey, listed
 from .key_settings import KeySettings
+
+if TYPE_CHECKING:
+    from tiercluster.memoize.inputs.watching import Watch
 
 
 class ExternalInputs:

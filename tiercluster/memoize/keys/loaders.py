@@ -23,8 +23,9 @@ from tiercluster.memoize.code.call_results import changes_result_of
 from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs import memo_values
+from tiercluster.memoize.inputs.active_watches import RUNNING, Caller
 from tiercluster.memoize.inputs.value_strings import strings_in
-from tiercluster.memoize.inputs.watching import MAX_WATCHED, RUNNING, Caller, Watch
+from tiercluster.memoize.inputs.watching import MAX_WATCHED, Watch
 from tiercluster.memoize.reach.lazy_loads import may_load_attribute
 from tiercluster.platforms.paths import os_path
 

@@ -12,11 +12,10 @@ from dataclasses import replace
 from inspect import Parameter
 from itertools import islice
 from types import FunctionType, ModuleType
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.catalog.revisions import Code, Hashes, PassedCode, Revision, Value
-from tiercluster.memoize.code.assignments import Assignments
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.libraries import read_or_empty
@@ -35,6 +34,9 @@ from .default_keys import DefaultKeys, format_key, hash_key_inputs
 from .errors import NoKey
 from .key_settings import TAGS_LABEL
 from .library_inputs import DOCUMENTATION
+
+if TYPE_CHECKING:
+    from tiercluster.memoize.code.assignments import Assignments
 
 MAX_REMEMBERED_CODES: Final = 64
 MAX_VALUES: Final = 200  # in a revision; any other global that differs counts as edited
@@ -74,6 +76,8 @@ class Description(NamedTuple):
 
     def read_values(self) -> tuple[Value, ...]:
         """Return the revision's ``values``. This parses files."""
+        from tiercluster.memoize.code.assignments import Assignments  # noqa: PLC0415
+
         assignments = Assignments()
         return tuple(
             Value(label, variable.digest, variable.hash_origin(assignments))

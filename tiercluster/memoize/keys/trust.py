@@ -55,7 +55,6 @@ from .errors import listed
 from .function_keys import FunctionKeys
 from .library_versions import LibraryVersions, note_hit, select_libraries
 from .revision_keys import RevisionKeys
-from .unsigned_traces import InputAllowlist
 
 MAX_REMEMBERED_CALLS: Final = 256  # that have missed only because of a library or a secret
 
@@ -393,6 +392,8 @@ class Trust:
         Only what our own call refers to is safe. The writer could otherwise list any file, and
         learn about it from whether we have a hit.
         """
+        from .unsigned_traces import InputAllowlist  # noqa: PLC0415
+
         sensitive = _sensitive_inputs_among(inputs)
         if not sensitive:
             return None

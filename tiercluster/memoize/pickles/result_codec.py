@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import islice
 from stat import S_ISDIR, S_ISREG
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tiercluster.calls.api import Api
 from tiercluster.calls.failures import Unlogged
@@ -28,7 +28,6 @@ from tiercluster.memoize.code.libraries import PYTHON, is_library
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.inputs.files import status_of
 from tiercluster.memoize.inputs.input_checks import DEFAULT_CHECKER
-from tiercluster.memoize.inputs.outputs import named_outputs
 from tiercluster.memoize.inputs.traces import Input, Kind, Root, version_input
 from tiercluster.platforms.paths import SEPARATORS, is_remote, os_path
 from tiercluster.values import signed
@@ -37,14 +36,14 @@ from tiercluster.values.converter import WithRepeats, first_copies
 from tiercluster.values.derived_shapes import needs_type_arguments
 from tiercluster.values.encodings import ENVELOPE, SIGNED
 from tiercluster.values.envelopes import Large
-from tiercluster.values.identities import find_repeated_objects
 from tiercluster.values.pieces import Piece
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import ValueCodec
 from tiercluster.values.signed import VARIABLE, Binding, Pickled, Secret
 
-from . import pickling
-from .credentials import find_credential
+if TYPE_CHECKING:
+    from . import pickling
+
 
 # Buffers of a smaller mean size are quicker to join than to send one by one.
 MIN_UNJOINED_BYTES: Final = 2**16
@@ -157,6 +156,8 @@ class ResultCodec(ValueCodec):
 
     def _draft_cbor_or_pickle(self, value: Any, encoded_key: bytes) -> Draft:
         """Encode a result as CBOR if that can hold it, and otherwise as a pickle."""
+        from tiercluster.values.identities import find_repeated_objects  # noqa: PLC0415
+
         can_pickle = self._secret is not None  # a pickle must be signed
 
         new_modules = _ModulesImportedByCall()
@@ -200,6 +201,8 @@ class ResultCodec(ValueCodec):
 
     def _pickle_with_inputs(self, value: Any) -> tuple[pickling.Dump, tuple[Input, ...]]:
         """Pickle a result, and list the library versions and files that the pickle depends on."""
+        from . import pickling  # noqa: PLC0415
+
         try:
             dump = pickling.dump(value, check_for_losses=self._checks_for_losses)
             return dump, (*_version_inputs(dump), *_output_file_inputs(dump))
@@ -271,6 +274,8 @@ class ResultCodec(ValueCodec):
 
 def _refuse_credentials(dump: pickling.Dump) -> None:
     """Raise CannotWrite if a pickle holds a credential, which every reader would get."""
+    from .credentials import find_credential  # noqa: PLC0415
+
     credential = find_credential(dump)
     if credential is not None:
         raise CannotWrite(f"it holds {credential}, {_RETURN_DATA}")
@@ -314,6 +319,8 @@ class _ModulesImportedByCall:
 
 def _unpickle(pickled: Pickled) -> Any:
     """Load a verified pickle. Raise SerializationError if that fails for any reason."""
+    from . import pickling  # noqa: PLC0415
+
     try:
         return pickling.load(pickled.stream, pickled.arrays)
     except Exception as error:  # raised by the value's own classes, or by an import
@@ -339,6 +346,8 @@ def _output_file_inputs(dump: pickling.Dump) -> Iterator[Input]:
     A function may write a temporary file, and return an object that reads it later. The cached
     object is useless once that file has changed, so each hit must check the file like an input.
     """
+    from tiercluster.memoize.inputs.outputs import named_outputs  # noqa: PLC0415
+
     has_changed_during_call = partial(_has_changed_since, _file_time_at_start_of_call())
     texts = _strings_in(dump.texts)
     local_names = (text for text in texts if may_name_file(text) and not is_remote(text))

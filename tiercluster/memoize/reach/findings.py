@@ -7,7 +7,7 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from types import FunctionType
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from tiercluster.memoize.code.variable_uses import LookupChain
 from tiercluster.memoize.hashing.changes import Fingerprint
@@ -20,8 +20,10 @@ from tiercluster.memoize.symbols import Symbol
 from .guards import GuardRange, Guards
 from .lazy_loads import LazyLoad, Snapshots
 from .selections import Selection
-from .summaries import Summary
 from .tracking import Context, Tracking
+
+if TYPE_CHECKING:
+    from .summaries import Summary
 
 # --- variables ----------------------------------------------------------------------------------
 

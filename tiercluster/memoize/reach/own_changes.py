@@ -21,7 +21,6 @@ from tiercluster.memoize.symbols import Symbol
 from . import messages
 from .findings import Findings, HarmlessChange, HashedVariable, VariableId
 from .lazy_loads import WHOLE_VARIABLE, LazyLoad, find_lazy_loads
-from .summaries import is_cache_name
 
 MAX_HARMLESS_CHANGES: Final = 1024  # variables whose change by a cached function is remembered
 
@@ -156,6 +155,8 @@ def _lazy_loads_so_far(
 
 def _has_filled_cache(old: HashedVariable, new: HashedVariable) -> bool:
     """Return whether a dict with a name such as ``_cache`` has grown."""
+    from .summaries import is_cache_name  # noqa: PLC0415
+
     if not (is_cache_name(old.id.name) and old.snapshots and new.snapshots):
         return False
     return new.snapshots[WHOLE_VARIABLE].size > old.snapshots[WHOLE_VARIABLE].size

@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from types import FunctionType, ModuleType
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.digests import digest_of
@@ -47,11 +47,13 @@ from .lazy_loads import LazyLoad, may_load_attribute
 from .locations import LocationUse
 from .own_changes import Changes, accept_harmless_changes, variables_changed_by
 from .packages import PackageTooLarge
-from .random_draws import RandomUse, generators_seeded_first, random_use_in
 from .string_references import globals_named_in
 from .tracking import Tracking, UnhashableVariable
 from .variable_hasher import VariableHasher
 from .walk.walk import Walk
+
+if TYPE_CHECKING:
+    from .random_draws import RandomUse
 
 MAX_MERGING_WALKS: Final = 8  # after these, copies are hashed separately, which may cause a miss
 MAX_MEMO_WORK: Final = 4000  # for the hashes in `Reach.memo_digests`
@@ -173,6 +175,8 @@ class Reach(Findings):
     @cached_property
     def random_use(self) -> RandomUse:
         """What the code does with the global random generators."""
+        from .random_draws import random_use_in  # noqa: PLC0415
+
         return random_use_in(self.definitions.functions)
 
     @cached_property
@@ -200,6 +204,8 @@ class Reach(Findings):
     @cached_property
     def seeded_generators(self) -> set[str]:
         """The global generators that the root seeds itself, before it can draw from them."""
+        from .random_draws import generators_seeded_first  # noqa: PLC0415
+
         return generators_seeded_first(self.origin.root)
 
     @cached_property

@@ -13,7 +13,7 @@ from tests.harness.memory_node import Memory, calls
 from tests.harness.memory_parts import PIECE, Make, Nodes, is_write, keep_disks_busy, value
 from tiercluster.calls.files import open_file
 from tiercluster.cluster import cluster_store
-from tiercluster.cluster.large.transfer import MAX_UPLOADS, STALLED_S
+from tiercluster.cluster.large.context import MAX_UPLOADS, STALLED_S
 from tiercluster.cluster.large.upload import COPIED_POLL_S
 from tiercluster.cluster.protocol.round_trip import RoundTrip
 from tiercluster.cluster.protocol.routing import Router

@@ -22,8 +22,9 @@ from tests.harness.memory_parts import PARTS, PIECE, SOON_S, Make, Nodes, is_rea
 from tiercluster.calls import files, scans
 from tiercluster.cluster import cluster_store
 from tiercluster.cluster.large import upload
+from tiercluster.cluster.large.context import MAX_UPLOADS, SLICE_S
 from tiercluster.cluster.large.tickets import MAX_DETOURS, Detours
-from tiercluster.cluster.large.transfer import MAX_QUEUED_S, MAX_UPLOADS, SLICE_S
+from tiercluster.cluster.large.transfer import MAX_QUEUED_S
 from tiercluster.cluster.protocol.messages import (
     Kind,
     Mode,

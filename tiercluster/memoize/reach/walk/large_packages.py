@@ -10,21 +10,13 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Mapping
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from tiercluster.memoize.code.lazy_imports import pending_import_of
 from tiercluster.memoize.code.origins import file_of, globals_in
 from tiercluster.memoize.hashing.changes import Fingerprint
 from tiercluster.memoize.reach.findings import HashedVariable, VariableId
 from tiercluster.memoize.reach.packages import PackageSources, sources_of
-from tiercluster.memoize.reach.summaries import (
-    Binding,
-    Summary,
-    bindings_check,
-    find_all_globals,
-    find_imported_globals,
-    summary_of,
-)
 from tiercluster.memoize.reach.tracking import Context
 from tiercluster.memoize.reach.variables import Global, defining_global
 from tiercluster.memoize.symbols import Symbol, SymbolKind
@@ -33,6 +25,9 @@ from tiercluster.platforms.paths import os_path
 from .references import ReferenceResolver
 from .state import WalkState
 from .variables import VariableCollector
+
+if TYPE_CHECKING:
+    from tiercluster.memoize.reach.summaries import Binding, Summary
 
 
 class _Mentions(NamedTuple):
@@ -78,6 +73,9 @@ class LargePackages:
         """Return all globals of the current definition, if it is a module of a large package."""
         if self._state.current_package not in self._large_packages:
             return {}
+
+        from tiercluster.memoize.reach.summaries import find_all_globals  # noqa: PLC0415
+
         module_globals = globals_in(definition)  # empty unless it is a module
         return find_all_globals(module_globals, self._state.guards)
 
@@ -140,6 +138,8 @@ class LargePackages:
         for package in self._large_packages:
             self._add_source_files(package)
         if self._globals_to_watch:
+            from tiercluster.memoize.reach.summaries import bindings_check  # noqa: PLC0415
+
             self._state.guards.expect(bindings_check(self._globals_to_watch.values()), value=True)
 
     def _add_summary(self, symbol: Symbol, variable: Global, context: Context) -> dict[str, Global]:
@@ -153,6 +153,8 @@ class LargePackages:
         Returns:
             The other globals that its code mentions or imports, which the caller has to add too.
         """
+        from tiercluster.memoize.reach.summaries import find_imported_globals  # noqa: PLC0415
+
         sources = self._add_source_files(variable.package)
         summary = self._add_summary_to_key(symbol, variable, sources, context)
 
@@ -193,6 +195,8 @@ class LargePackages:
         The global's summary covers only the package's own code and simple data. Anything else in
         the value, such as an array, is hashed in full here, and combined with the summary.
         """
+        from tiercluster.memoize.reach.summaries import summary_of  # noqa: PLC0415
+
         summary = summary_of(variable)
         self._watch_for_changes(summary)
 

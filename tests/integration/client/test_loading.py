@@ -1,0 +1,90 @@
+"""A process loads only the code that its calls need, and can load the rest at any time."""
+
+import pytest
+
+from tests.harness.process import python_output
+
+MAX_MODULES = 295  # for one hit; a miss needs about 50 more
+# None of these, nor anything inside them, has a part in a hit.
+NOT_FOR_HITS = (
+    *("memoize.calls.computing", "memoize.calls.runs", "memoize.calls.results"),
+    *("memoize.inputs.patches", "memoize.inputs.watching", "memoize.inputs.recording"),
+    *("memoize.calls.batches", "memoize.calls.explanations", "memoize.calls.changes"),
+    *("client.archives", "client.files", "memoize.catalog.pruning", "memoize.catalog.listings"),
+    *("cluster.protocol.node_status", "cluster.scans", "cluster.large.transfer"),
+    *("tiermap.machine", "tiermap.commands", "tiermap.raft", "node", "cli"),
+)
+
+ONE_CALL = """
+import sys, tiercluster
+
+kind, place = sys.argv[1:]
+cache = tiercluster.local(place) if kind == "local" else tiercluster.Client(place)
+
+@cache.cached
+def report(year):
+    print("computed")
+    return f"report {year}"
+
+report(2026)
+print(*(name for name in sys.modules if name.partition(".")[0] == "tiercluster"))
+"""
+
+
+@pytest.mark.parametrize("kind", ["local", "server"])
+def test_a_hit_loads_no_code_for_anything_else(kind, tmp_path, request):
+    script = tmp_path / "job.py"
+    script.write_text(ONE_CALL)
+    place = (
+        str(tmp_path / "cache") if kind == "local" else request.getfixturevalue("cluster_address")
+    )
+    assert "computed" in python_output(str(script), kind, place)
+
+    modules = python_output(str(script), kind, place).split()
+
+    assert "computed" not in modules
+    prefixes = tuple(f"tiercluster.{name}." for name in NOT_FOR_HITS)
+    assert [name for name in modules if f"{name}.".startswith(prefixes)] == []
+    assert len(modules) <= MAX_MODULES
+
+
+FIRST_MISS_UNDER_MOCK = """
+import pathlib, sys, warnings
+from unittest import mock
+import tiercluster
+
+warnings.simplefilter("error")
+folder = pathlib.Path(sys.argv[1])
+cache = tiercluster.local(folder / "cache")
+
+@cache.cached
+def has_marker(name):
+    print("computed")
+    return (folder / (name + ".txt")).exists()
+
+with {mock}:
+    print(has_marker("done"))
+print(has_marker("done"))
+(folder / "done.txt").touch()
+print(has_marker("done"))
+"""
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    "mock",
+    [
+        'mock.patch("queue.Queue")',
+        'mock.patch("concurrent.futures.ThreadPoolExecutor")',
+        'mock.patch("os.access")',
+        "mock.patch.dict(sys.modules)",
+    ],
+)
+def test_the_code_for_misses_may_be_loaded_while_a_mock_is_in_place(mock, tmp_path):
+    script = tmp_path / "job.py"
+    script.write_text(FIRST_MISS_UNDER_MOCK.format(mock=mock))
+
+    output = python_output(str(script), str(tmp_path), TIERCLUSTER_CACHED="strict").split()
+
+    assert [word for word in output if word != "computed"] == ["False", "False", "True"]
+    assert output[0] == output[-2] == "computed"
