@@ -88,3 +88,27 @@ def test_the_code_for_misses_may_be_loaded_while_a_mock_is_in_place(mock, tmp_pa
 
     assert [word for word in output if word != "computed"] == ["False", "False", "True"]
     assert output[0] == output[-2] == "computed"
+
+
+PYTEST_ONLY_IMPORTED = """
+import sys, unittest.mock, pytest, tiercluster
+
+searches = []
+sys.addaudithook(lambda event, _: event == "gc.get_referrers" and searches.append(event))
+
+@tiercluster.local(sys.argv[1]).cached
+def report(year):
+    print("computed")
+    return year
+
+report(2026)
+print(len(searches))
+"""
+
+
+def test_a_hit_does_not_search_for_mocks_because_a_library_has_imported_pytest(tmp_path):
+    script = tmp_path / "job.py"
+    script.write_text(PYTEST_ONLY_IMPORTED)
+    assert "computed" in python_output(str(script), str(tmp_path / "cache"))
+
+    assert python_output(str(script), str(tmp_path / "cache")) == "0\n"
