@@ -23,6 +23,11 @@ def unpatched(value: Any) -> Any:
     return _originals.get(id(value), value)
 
 
+def all_unpatched(values: list[Any]) -> list[Any]:
+    """Apply `unpatched` to each value, in a loop that runs in C."""
+    return list(map(_originals.get, map(id, values), values))
+
+
 class Target:
     """A function of a module or class, with the value that it had when the target was created."""
 

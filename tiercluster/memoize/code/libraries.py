@@ -23,6 +23,7 @@ from .digests import digest_of
 from .origins import MAX_MODULES, globals_in, is_user_package
 
 PYTHON: Final = "Python"  # used as a library's name to mean the interpreter
+MAX_LISTINGS: Final = 32  # of the directories in `sys.path`, which are parsed only once
 
 _REQUIREMENT = lazy_pattern(r"(?m)^Requires-Dist: *(?P<name>[\w.-]+)(?P<conditions>.*)")
 # Extras are mostly not in use, and colleagues on different systems should share their results.
@@ -153,23 +154,27 @@ def _installed_distributions() -> dict[str, str]:
     """Return the path of each distribution's metadata, from the first directory that has it."""
     metadata_paths: dict[str, str] = {}
     for directory in reversed(sys.path):
-        metadata_paths |= _metadata_paths_in(directory)
+        metadata_paths.update(_metadata_paths_in(directory))
     return metadata_paths
 
 
-@lru_cache(MAX_MODULES)
 def may_use(package: str, distribution: str) -> bool:
     """Return whether a library lists a distribution among its requirements, even as an extra."""
+    return distribution.lower().encode() in _all_requirements_of(package)
+
+
+@lru_cache(MAX_MODULES)
+def _all_requirements_of(package: str) -> frozenset[bytes]:
     locations = locations_of(package)
     if not locations:
-        return False
+        return frozenset()
 
     metadata_paths = _metadata_paths_in(os_path.dirname(locations[0]))
-    requirement = re.compile(rb"(?mi)^Requires-Dist: *%b(?![\w.-])" % distribution.encode())
-    return any(
-        requirement.search(read_or_empty(metadata_paths.get(name, ""), "METADATA"))
-        for name in library_version(package).distributions.split()
-    )
+    names: set[bytes] = set()
+    for distribution in library_version(package).distributions.split():
+        metadata = read_or_empty(metadata_paths.get(distribution, ""), "METADATA")
+        names.update(re.findall(rb"\nrequires-dist: *([\w.-]+)", metadata.lower()))
+    return frozenset(names)
 
 
 def locations_of(package: str) -> tuple[str, ...]:
@@ -255,16 +260,20 @@ def _distributions_with_files_in(
     return matching
 
 
-def _metadata_paths_in(directory: str) -> dict[str, str]:
+def _metadata_paths_in(directory: str) -> Mapping[str, str]:
     """Return the paths of a directory's ``.dist-info`` and ``.egg-info``, by distribution."""
     try:
-        entries = sorted(os.listdir(directory or os.curdir))
+        entries = tuple(os.listdir(directory or os.curdir))
     except OSError:
         return {}
+    return _metadata_paths_among(entries, directory)
 
+
+@lru_cache(MAX_LISTINGS)
+def _metadata_paths_among(entries: tuple[str, ...], directory: str) -> Mapping[str, str]:
     return {
         _distribution_named_in(entry): os_path.join(directory, entry)
-        for entry in entries
+        for entry in sorted(entries)
         if entry.endswith((".dist-info", ".egg-info"))
     }
 

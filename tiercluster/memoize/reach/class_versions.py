@@ -14,7 +14,7 @@ from functools import cache
 from operator import is_
 from typing import Any, NamedTuple
 
-from tiercluster.common.patching import unpatched
+from tiercluster.common.patching import all_unpatched
 
 # In ``PyTypeObject``, ``tp_version_tag`` follows the object's header and 46 pointers or sizes.
 _TAG_OFFSET = object.__basicsize__ + 46 * ctypes.sizeof(ctypes.c_void_p)
@@ -99,7 +99,7 @@ class ClassVersions:
 
 def _members_of(cls: type) -> list[Any]:
     # Copy the members first, since another thread may be changing the class.
-    return list(map(unpatched, list(vars(cls).values())))
+    return all_unpatched(list(vars(cls).values()))
 
 
 def _tag_of(cls: type) -> memoryview:

@@ -11,7 +11,8 @@ import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from functools import lru_cache, partial
-from types import FunctionType
+from itertools import compress, repeat
+from types import FunctionType, GetSetDescriptorType, MemberDescriptorType, NoneType
 from typing import Any, Final, NamedTuple
 
 from tiercluster.common.patching import unpatched
@@ -29,6 +30,13 @@ from .variables import closure_of
 MAX_DEPTH: Final = 4  # of descriptors and wrappers around the user's function
 
 _IMMUTABLE_TYPE = 1 << 8  # a bit of ``type.__flags__``; most classes that are written in C have it
+# The commonest types of members that hold no Python code. By id, as not every class is hashable.
+_INERT_TYPES: Final = frozenset(
+    map(
+        id,
+        (str, int, bool, NoneType, tuple, list, dict, GetSetDescriptorType, MemberDescriptorType),
+    )
+)
 
 
 class MonkeyPatch(NamedTuple):
@@ -89,11 +97,12 @@ def monkey_patches_in(package: str) -> list[MonkeyPatch]:
         return earlier.patches
 
     earlier_classes = {} if earlier is None else earlier.classes
+    is_users = _UserDefinitions()
     classes = {}
     for cls in _with_bases(_classes_in(modules)):
         searched = earlier_classes.get(id(cls))
         if searched is None or not searched.version.is_current():
-            searched = _SearchedClass(ClassVersion.of(cls), list(_patches_in(cls)))
+            searched = _SearchedClass(ClassVersion.of(cls), list(_patches_in(cls, is_users)))
         classes[id(cls)] = searched
 
     patches = [patch for searched in classes.values() for patch in searched.patches]
@@ -134,8 +143,8 @@ def guard_against_new_patches(
 def _classes_in(modules: Iterable[str]) -> Iterator[type]:
     for module in modules:
         values = list(globals_in(sys.modules.get(module)).values())
-        # Unlike `isinstance`, this runs no code of a lazy proxy.
-        yield from (value for value in values if issubclass(type(value), type))
+        # Hot path: the loop runs in C. Unlike `isinstance`, it runs no code of a lazy proxy.
+        yield from compress(values, map(issubclass, map(type, values), repeat(type)))
 
 
 def _with_bases(classes: Iterable[type]) -> Collection[type]:
@@ -149,7 +158,7 @@ def _with_bases(classes: Iterable[type]) -> Collection[type]:
     ]
 
 
-def _patches_in(owner: type) -> Iterator[MonkeyPatch]:
+def _patches_in(owner: type, is_users: _UserDefinitions) -> Iterator[MonkeyPatch]:
     """Yield the user's monkey patches in one class of a library.
 
     After ``DataFrame.clean = my_clean``, the member "clean" holds a function of the user's. That
@@ -159,6 +168,8 @@ def _patches_in(owner: type) -> Iterator[MonkeyPatch]:
     for name, value in list(vars(owner).items()):
         cls = type(value)
         # Hot path: PyTorch has tens of thousands of members, so rule out most of them cheaply.
+        if id(cls) in _INERT_TYPES:
+            continue
         is_plain_method = cls is FunctionType and value.__closure__ is None  # it wraps nothing
         if is_plain_method and value.__globals__ is library_globals:
             continue  # the library has defined this method itself
@@ -167,31 +178,32 @@ def _patches_in(owner: type) -> Iterator[MonkeyPatch]:
             continue  # it is data, such as a registry
 
         member = unpatched(value)  # look past the patches that tiercluster itself applies
-        definitions = tuple(_user_definitions_in(member, MAX_DEPTH))
+        definitions = _user_definitions_in(member, MAX_DEPTH, is_users)
         if definitions:
             yield MonkeyPatch(owner, name, member, definitions)
 
 
-def _user_definitions_in(value: Any, max_depth: int) -> Iterator[Any]:
-    """Yield the user's functions and classes that a method, descriptor or wrapper consists of.
+def _user_definitions_in(value: Any, max_depth: int, is_users: _UserDefinitions) -> tuple[Any, ...]:
+    """Return the user's functions and classes that a method, descriptor or wrapper consists of.
 
     For ``property(my_getter)``, that is ``my_getter``.
     """
-    if _is_user_definition(value):
-        yield value
-    elif issubclass(type(value), StandsFor):  # one of tiercluster's own objects
-        if callable(value):  # a cached function, as opposed to a cache client
-            yield value
-    elif _is_user_descriptor(value):
-        yield value
-    elif max_depth > 0:
-        for inner in _wrapped_values(value):
-            yield from _user_definitions_in(inner, max_depth - 1)
-
-
-def _is_user_descriptor(value: Any) -> bool:
     cls: type = type(value)
-    return hasattr(cls, "__get__") and _is_user_definition(cls)
+    is_definition = cls is FunctionType or issubclass(cls, type)
+    if is_definition and is_users(value):
+        return (value,)
+    if cls is not FunctionType:
+        if issubclass(cls, StandsFor):  # one of tiercluster's own objects
+            return (value,) if callable(value) else ()  # a cached function, but not a cache client
+        if hasattr(cls, "__get__") and is_users(cls):
+            return (value,)
+
+    definitions: tuple[Any, ...] = ()
+    if max_depth > 0:
+        for inner in _wrapped_values(value):
+            if id(type(inner)) not in _INERT_TYPES:
+                definitions += _user_definitions_in(inner, max_depth - 1, is_users)
+    return definitions
 
 
 def _wrapped_values(value: Any) -> Iterable[Any]:
@@ -213,12 +225,29 @@ def _wrapped_values(value: Any) -> Iterable[Any]:
     return ()
 
 
+class _UserDefinitions:
+    """`_is_user_definition` for one search, which asks about the same few modules very often."""
+
+    def __init__(self) -> None:
+        # By the id of a class, or of a function's globals. The definition keeps that id in use.
+        self._answers: dict[int, tuple[bool, Any]] = {}
+
+    def __call__(self, definition: Any) -> bool:
+        key = id(definition.__globals__ if type(definition) is FunctionType else definition)
+        if key not in self._answers:
+            self._answers[key] = _is_user_definition(definition), definition
+        return self._answers[key][0]
+
+
 def _is_user_definition(value: Any) -> bool:
     if type(value) is FunctionType:
         return _is_real_module(value.__globals__) and is_user_code(value)
     if issubclass(type(value), type):
+        # A library's module is much quicker to recognize than its class.
         module = module_defining(value)
-        return _is_real_module(globals_in(module)) and is_user_code(value)
+        if module is None or not _is_real_module(globals_in(module)):
+            return False
+        return is_user_code(module) and is_user_code(value)
     return False
 
 
