@@ -55,8 +55,10 @@ from tiercluster.values.encodings import (
     COMPRESSED,
     ENVELOPE,
     IN_SECTIONS,
+    INT,
     MANIFEST,
     PERSISTENT,
+    RAW,
     cost_flags,
     needs_writable_buffer,
 )
@@ -690,6 +692,31 @@ class Api:
         finally:
             results.update(self.values.decode_many(keys, read.datas, read.flags, encoded_keys))
         return read
+
+    def get_plain(self, keys: Sequence[bytes]) -> Procedure[dict[bytes, bytes | None]]:
+        """Read several keys in bounded memory: each node sends one reply, and no file is fetched.
+
+        Returns:
+            None for each absent key, and the stored bytes of each ``bytes`` value or integer that
+            has no metadata and fits the reply. The caller must read the other keys one by one.
+        """
+        if self.values.signs or self.unconfirmed.pending:
+            return {}  # Only a full read checks signatures, and hides keys whose delete has failed.
+
+        read = GetOp(self.space.encode_keys(keys))
+        read.is_short = True
+        yield read
+
+        values = {}
+        for key, encoded_key, data, flags in zip(
+            keys, read.keys, read.datas, read.flags, strict=True
+        ):
+            if encoded_key not in read.left_out and (data is None or flags in (RAW, INT)):
+                values[key] = data
+
+        miss_count = list(values.values()).count(None)
+        self.lookups.count_many(hits=len(values) - miss_count, total=len(values))
+        return values
 
     def exists(self, key: Key) -> Procedure[bool]:
         return (yield from self.ttl(key)) is not None

@@ -144,6 +144,10 @@ class AsyncClient(BaseClient[AsyncConnection]):
         values: dict[Any, Any] = {}
         return await self._run_with_fallback(self._api.get_many(keys, values), fallback=values)
 
+    async def _get_plain(self, keys: Sequence[bytes]) -> dict[bytes, bytes | None]:
+        """Read keys for the gateway, which cannot afford `get_many`. See `Api.get_plain`."""
+        return await self._run_with_fallback(self._api.get_plain(keys), fallback={})
+
     async def exists(self, key: Key) -> bool:
         """Return whether a key exists. See `Client.exists`."""
         return await self._run_with_fallback(self._api.exists(key), fallback=False)

@@ -40,7 +40,7 @@ class Group:
 
     Attributes:
         requests: The requests, in the order in which they arrived.
-        replies: The replies that `run` has produced, by the index of their request.
+        replies: The replies that are known, by the index of their request.
     """
 
     def __init__(self) -> None:
@@ -56,6 +56,11 @@ class Group:
             return False
         self.requests.append(request)
         return True
+
+    def add_answered(self, request: list[bytes], reply: Reply) -> None:
+        """Add a request that has run already, so that its reply is sent in its turn."""
+        self.replies[len(self.requests)] = reply
+        self.requests.append(request)
 
     def _add_to_bulk_write(self, request: list[bytes]) -> bool:
         plain_set = _parse_plain_set(request)

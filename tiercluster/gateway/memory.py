@@ -11,6 +11,7 @@ from .resp import CommandError
 BUDGET_BYTES = 512 * 2**20
 ALLOWANCE_BYTES = 256 * 2**10  # free for each connection, so that small requests never wait
 MAX_OPENING = 32  # each read may fetch 8 MiB, which the budget cannot count in advance
+MAX_BULK_READS = 4  # at once; each may likewise fetch 16 MiB from every node
 STUCK_S = 0.1
 
 
@@ -74,14 +75,15 @@ class Budget:
 
 
 class OpeningLimit:
-    """Allows at most MAX_OPENING concurrent reads of values whose size is not yet known.
+    """Limits the concurrent reads of values whose size is not yet known, by default to MAX_OPENING.
 
     If all permits are taken and no read ends for STUCK_S, those reads are waiting for a failing
     node or disk. They then lose their permits, so that they do not delay reads that can be served.
     """
 
-    def __init__(self) -> None:
-        self._semaphore = asyncio.Semaphore(MAX_OPENING)
+    def __init__(self, max_reads: int | None = None) -> None:
+        self._max_reads = MAX_OPENING if max_reads is None else max_reads
+        self._semaphore = asyncio.Semaphore(self._max_reads)
         self._permits: set[object] = set()
         self._revocation_timer: asyncio.TimerHandle | None = None
 
@@ -92,7 +94,7 @@ class OpeningLimit:
         permit = object()
         self._permits.add(permit)
 
-        if len(self._permits) == MAX_OPENING:
+        if len(self._permits) == self._max_reads:
             # Revoke all current permits, unless one of the reads ends soon.
             loop = asyncio.get_running_loop()
             self._revocation_timer = loop.call_later(STUCK_S, self._release, set(self._permits))

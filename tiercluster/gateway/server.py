@@ -7,11 +7,12 @@ import itertools
 import logging
 import socket
 from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import cast
 
 from tiercluster import AsyncClient
+from tiercluster.errors import TierclusterError
 
 from .commands import execute, is_change
 from .groups import Group
@@ -26,6 +27,7 @@ from .resp import (
     encode,
 )
 from .session import Gateway, Phase, Session
+from .strings import MAX_BULK_KEYS, get_in_bulk
 
 MAX_CONNECTIONS = 4096
 MAX_UNAUTHENTICATED_BYTES = 16 * 2**10  # of one request
@@ -181,37 +183,87 @@ class _Connection(asyncio.Protocol):
                 await self._wait_for_client()
             return
 
-        group = self._collect_group(request)
-        if group is None:
+        if not self._may_join_others():
             await self._serve_alone(request)
+        elif _is_get(request):
+            await self._serve_gets(request)
         else:
-            await self._serve_group(group)
+            await self._serve_with_later_requests(request)
         await asyncio.sleep(0)  # A flood of commands that never wait must not starve other clients.
 
-    def _collect_group(self, first_request: list[bytes]) -> Group | None:
-        """Group a request with those that have arrived behind it; None if it has to run alone."""
+    def _may_join_others(self) -> bool:
+        """Return whether the request that was parsed last is short, and more input follows."""
         parser = self._parser
-        if self._session.phase is not Phase.READY or not parser.has_unread_bytes:
-            return None
+        is_short = parser.request_bytes <= GROUP_REQUEST_BYTES
+        return self._session.phase is Phase.READY and parser.has_unread_bytes and is_short
 
-        group = Group()
-        if parser.request_bytes > GROUP_REQUEST_BYTES or not group.add(first_request):
-            return None
-
-        self._group_bytes = parser.request_bytes
+    def _collect_requests(self, add: Callable[[list[bytes]], bool]) -> None:
+        """Pass the requests that have arrived to ``add``, until it refuses one or they are many."""
+        parser = self._parser
         while True:
             try:
                 request = parser.next_request(MAX_REQUEST_BYTES)
             except BadRequest:  # It is raised again when the earlier requests have been answered.
-                return group
+                return
             if request is None:
-                return group
+                return
 
             fits = self._group_bytes + parser.request_bytes <= GROUP_REQUEST_BYTES
-            if not fits or not group.add(request):
+            if not fits or not add(request):
                 parser.put_back(request)
-                return group
+                return
             self._group_bytes += parser.request_bytes
+
+    async def _serve_with_later_requests(self, first_request: list[bytes]) -> None:
+        """Serve a request in a group with those behind it, unless it has to run alone."""
+        group = Group()
+        if group.add(first_request):
+            self._group_bytes = self._parser.request_bytes
+            self._collect_requests(group.add)
+            await self._serve_group(group)
+        else:
+            await self._serve_alone(first_request)
+
+    async def _serve_gets(self, first_request: list[bytes]) -> None:
+        """Serve a GET and those that directly follow it, mostly with one request to each node."""
+        gets = [first_request]
+
+        def add_get(request: list[bytes]) -> bool:
+            if not _is_get(request) or len(gets) == MAX_BULK_KEYS:
+                return False
+            gets.append(request)
+            return True
+
+        self._group_bytes = self._parser.request_bytes
+        self._collect_requests(add_get)
+
+        # If this fails, the GETs run separately below, so that each gets its own reply or error.
+        self._prepare_to_run()
+        started_at = asyncio.get_running_loop().time()
+        strings: dict[bytes, bytes | None] = {}
+        with suppress(NoRoom, TierclusterError):
+            session = replace(self._session, reserve=self._reserve_for_group)
+            strings = await get_in_bulk(session, [key for _, key in gets])
+        bulk_bytes = self._group_bytes
+        self._note_if_given_up(started_at)
+
+        # The remaining GETs run in groups, which also send the replies that are known.
+        group = Group()
+        for request in gets:
+            _, key = request
+            if key in strings:
+                group.add_answered(request, strings[key])
+            elif not group.add(request):
+                await self._serve_group(group)
+                group = Group()
+                group.add(request)
+                self._group_bytes = bulk_bytes
+                self._server.budget.shrink(self, self._used_bytes)
+
+        # Other commands may share the last group's round trip, unless the client may have left.
+        if not _has_taken_long(started_at):
+            self._collect_requests(group.add)
+        await self._serve_group(group)
 
     async def _serve_group(self, group: Group) -> None:
         """Run a group of commands, and reply in order. Those that it leaves over run alone."""
@@ -374,6 +426,10 @@ class _Connection(asyncio.Protocol):
     def _abort_with_error(self, text: str) -> None:
         self._transport.write(b"".join(encode(CommandError(text), self._session.protocol)))
         self._transport.abort()
+
+
+def _is_get(request: list[bytes]) -> bool:
+    return len(request) == 2 and request[0].upper() == b"GET"
 
 
 def _has_taken_long(started_at: float) -> bool:

@@ -9,7 +9,7 @@ from enum import Enum, auto
 from tiercluster import AsyncClient
 
 from .key_queues import KeyQueues
-from .memory import OpeningLimit
+from .memory import MAX_BULK_READS, OpeningLimit
 
 
 class Gateway:
@@ -21,6 +21,7 @@ class Gateway:
         scans: The remaining keys of each unfinished SCAN, by its cursor and pattern, oldest first.
         key_queues: The order of the commands that change a key.
         opening_limit: Limits the concurrent reads of values whose size is not yet known.
+        bulk_read_limit: Does the same for the reads of many keys at once.
     """
 
     def __init__(self, cache: AsyncClient, password: bytes) -> None:
@@ -29,6 +30,7 @@ class Gateway:
         self.scans: dict[tuple[bytes, bytes], AsyncIterator[str]] = {}
         self.key_queues = KeyQueues()
         self.opening_limit = OpeningLimit()
+        self.bulk_read_limit = OpeningLimit(MAX_BULK_READS)
 
 
 class Phase(Enum):

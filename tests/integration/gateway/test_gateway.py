@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -231,6 +232,65 @@ def test_the_sets_of_a_pipeline_share_one_call_for_each_expiry(store: StoreUnder
         ttls = replies_to(port, b"TTL a0", b"TTL b0", b"TTL c0", b"TTL d0")
     assert values == [b"1", b"2", b"3", b"4"]
     assert [round(int(ttl), -3) for ttl in ttls] == [0, 1000, 1000, 5000]
+
+
+def test_the_gets_of_a_pipeline_and_the_keys_of_mget_share_one_call(
+    store: StoreUnderTest, cache: Client
+) -> None:
+    cache.set_many({"bytes": b"", "counter": -7, **{f"k{n}": b"%d" % n for n in range(100)}})
+    names = [b"bytes", b"counter", b"absent", *(b"k%d" % n for n in range(100)), b"k0"]
+    values = [b"", b"-7", None, *(b"%d" % n for n in range(100)), b"0"]
+
+    client = store.async_client()
+    with gateway_thread(client) as port, redis_at(port) as gateway:
+        assert replies_to(port, *(b"GET " + name for name in names)) == values
+        assert gateway.mget(names) == values
+        stats = asyncio.run(client.stats())
+    assert (stats.calls, stats.misses) == (2, 2)
+
+
+def test_values_that_cannot_be_read_in_bulk_keep_their_places(
+    port: int, gateway: redis.Redis, cache: Client
+) -> None:
+    values = {"plain": b"1", "long": bytes(MiB), "text": "2", "list": [3]}
+    cache.set_many(values)
+    cache.set_many({f"t{n}": b"%d" % n for n in range(40)}, tags=["valid"])
+    cache.set("stale", b"4", tags=["invalid"])
+    cache.invalidate_tag("invalid")
+    names = [b"list", b"plain", b"long", b"stale", b"text", *(b"t%d" % n for n in range(40))]
+    expected = [b"1", bytes(MiB), None, b"2", *(b"%d" % n for n in range(40))]
+
+    wrong_type, *replies = replies_to(port, *(b"GET " + name for name in names), b"GET plain")
+    assert wrong_type.startswith(b"WRONGTYPE")
+    assert replies == [*expected, b"1"]
+    assert gateway.mget(names) == [None, *expected]
+
+
+@cluster_only
+def test_values_that_exceed_one_reply_of_a_node_are_all_read(
+    gateway: redis.Redis, cache: Client
+) -> None:
+    values = {f"k{n}": Random(n).randbytes(30_000) for n in range(600)}
+    cache.set_many(values)
+    assert gateway.mget(values) == list(values.values())
+
+
+def test_a_bad_get_in_a_pipeline_fails_alone(port: int) -> None:
+    replies_to(port, b"SET a 1")
+    before, bad_key, after = replies_to(port, b"GET a", b"GET " + b"k" * 2000, b"GET b")
+    assert (before, after) == (b"1", None)
+    assert b"a key must be" in bad_key
+
+
+@cluster_only
+def test_keys_that_are_read_in_bulk_count_toward_the_limit_on_a_reply(
+    gateway: redis.Redis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "MAX_VALUE_BYTES", 25)
+    gateway.mset({"a": bytes(10), "b": bytes(10)})
+    assert gateway.mget("a", "b") == [bytes(10)] * 2
+    with pytest.raises(redis.ResponseError, match="would exceed"):
+        gateway.mget("a", "b", "a")
 
 
 def test_a_pipeline_keeps_the_order_for_each_key(port: int) -> None:
