@@ -7,8 +7,12 @@ A value is cut into *frames* of 256 KiB, which are compressed independently with
     index     the stored length of each frame again, for readers that seek
 
 A frame that does not shrink is stored as it is, and is recognized by its length. A frame of small
-numbers is compressed as `byte_planes`, and begins with a marker. An entry holds all three sections.
-For a value in files, the manifest holds the header, and the files the rest.
+numbers or of floats is compressed as `byte_planes`, and begins with a marker for its kind. An entry
+holds all three sections. For a value in files, the manifest holds the header, and the files the
+rest.
+
+Older clients report a frame of floats as damaged. So a writer must ask for such frames, with
+``splits_floats``, and does so only for values whose readers treat damage as a miss.
 
 The reasons are in docs/design/large-values.md#compression.
 """
@@ -23,7 +27,14 @@ from itertools import accumulate
 from struct import Struct
 from typing import Final, NamedTuple
 
-from zstandard import ZstdCompressor, ZstdDecompressor, ZstdError, frame_content_size
+from zstandard import (
+    COMPRESSOBJ_FLUSH_BLOCK,
+    ZstdCompressionParameters,
+    ZstdCompressor,
+    ZstdDecompressor,
+    ZstdError,
+    frame_content_size,
+)
 
 from tiercluster.errors import SerializationError
 from tiercluster.platforms.memory import copy_without_gil
@@ -41,10 +52,12 @@ HEADER_BYTES: Final = COMPRESSION_HEADER.size
 LEVEL: Final = 1
 MIN_VALUE_BYTES: Final = 32 * 2**10  # a smaller value crosses a network in a few packets anyway
 MAX_STORED_SHARE: Final = 7 / 8  # data that stays larger than this is not worth decompressing
+MIN_FLOATS_SHARE: Final = 3 / 4  # data that shrinks below this has repetitions, which planes break
 MAX_HELPERS: Final = 4  # threads for one value
 MIN_THREAD_BYTES: Final = 2**17  # less is done sooner than it is handed to another thread
 
 MIN_SAMPLE_BYTES: Final = 4096
+FLOATS_SAMPLE_BYTES: Final = 2**14  # in a shorter one, the code tables of 8 planes weigh too much
 SAMPLE_DIVISOR: Final = 4096  # above the minimum, a sample is this fraction (1 / n) of the value
 BYTES_PER_SAMPLE: Final = 2**19
 MIN_SAMPLES: Final = 3
@@ -53,6 +66,7 @@ DEFERRED_SAMPLE_STEP: Final = 8  # a deferred piece must be encoded, so only eve
 
 _MIN_BYTES_PER_FRAME = 2 * LENGTH.size + 1  # its length, one byte, and its item in the index
 _PLANES_MARKER = b"P"  # Zstandard's own output never begins with this
+_FLOATS_MARKER = b"F"  # nor with this
 _MAX_WINDOW_BYTES = FRAME_BYTES  # the most memory that a frame may ask Zstandard for
 _DAMAGED_MESSAGE = (
     "the stored value is damaged (it cannot be decompressed): delete or overwrite its key"
@@ -135,23 +149,48 @@ class _Contexts(threading.local):
 
     def __init__(self) -> None:
         self.compressor = ZstdCompressor(level=LEVEL)
+        # Planes of floats repeat only by chance. Hardly looking for that is faster, and better.
+        floats = ZstdCompressionParameters.from_level(
+            LEVEL, source_size=FRAME_BYTES, min_match=7, hash_log=6
+        )
+        self.floats_compressor = ZstdCompressor(compression_params=floats)
         self.decompressor = ZstdDecompressor(max_window_size=_MAX_WINDOW_BYTES)
 
 
 _contexts = _Contexts()
 
 
-def pack_frame(data: Buffer, *, samples_first: bool = False) -> bytes:
+def pack_frame(data: Buffer, *, samples_first: bool = False, splits_floats: bool = False) -> bytes:
     """Return a frame as it is stored: its length, and its bytes, compressed if that saves enough.
 
-    With ``samples_first``, the frame is compressed only if a sample of it shrinks.
+    Args:
+        data: The original bytes.
+        samples_first: Try the usual compression on a sample, and on the frame only if that wins.
+        splits_floats: Also consider compressing the frame as floats.
     """
-    stored = data
-    if not samples_first or _stored_share(memoryview(data)[:MIN_SAMPLE_BYTES]) < MAX_STORED_SHARE:
+    view = memoryview(data)
+    compressed = None
+    if samples_first:
+        share = _stored_share(view[:MIN_SAMPLE_BYTES])
+    else:
         compressed = _compress(data)
-        if len(compressed) < MAX_STORED_SHARE * len(data):
-            stored = compressed
+        share = len(compressed) / len(data)
+
+    may_be_floats = splits_floats and share > MIN_FLOATS_SHARE
+    if may_be_floats and _floats_share(view[:FLOATS_SAMPLE_BYTES]) < min(share, MAX_STORED_SHARE):
+        compressed = _compress_floats(data)
+    elif samples_first and share < MAX_STORED_SHARE:
+        compressed = _compress(data)
+
+    stored = data
+    if compressed is not None and len(compressed) < MAX_STORED_SHARE * len(data):
+        stored = compressed
     return b"".join((LENGTH.pack(len(stored)), stored))
+
+
+def needed_usual_compression(frame: bytes, original_bytes: int) -> bool:
+    """Return False if `pack_frame` has left a frame as it was, or has compressed it as floats."""
+    return len(frame) <= original_bytes and not frame.startswith(_FLOATS_MARKER, LENGTH.size)
 
 
 def _compress(data: Buffer) -> bytes:
@@ -161,12 +200,29 @@ def _compress(data: Buffer) -> bytes:
     return _PLANES_MARKER + _contexts.compressor.compress(planes)
 
 
+def _compress_floats(data: Buffer) -> bytes | None:
+    """Compress each byte plane into a block of its own, which gives it its own Huffman code."""
+    planes = byte_planes.split_floats(data)
+    if planes is None:
+        return None
+
+    stream = _contexts.floats_compressor.compressobj(size=len(data))
+    pieces = [_FLOATS_MARKER]
+    for plane in planes:
+        pieces.append(stream.compress(plane))
+        pieces.append(stream.flush(COMPRESSOBJ_FLUSH_BLOCK))
+    pieces.append(stream.flush())
+    return b"".join(pieces)
+
+
 def unpack_frame(stored: memoryview, into: memoryview) -> None:
     """Fill ``into`` from the stored bytes of a frame, or raise `Damaged` if they do not fit it."""
     if len(stored) == len(into):
         into[:] = stored
     elif stored[: len(_PLANES_MARKER)] == _PLANES_MARKER:
         _decompress_planes(stored[len(_PLANES_MARKER) :], into)
+    elif stored[: len(_FLOATS_MARKER)] == _FLOATS_MARKER:
+        _decompress_floats(stored[len(_FLOATS_MARKER) :], into)
     else:
         _decompress(stored, into)
 
@@ -179,6 +235,16 @@ def _decompress_planes(stored: memoryview, into: memoryview) -> None:
     except ZstdError, ValueError:
         raise Damaged from None
     copy_without_gil(frame, into)
+
+
+def _decompress_floats(stored: memoryview, into: memoryview) -> None:
+    try:
+        if frame_content_size(stored) != len(into):  # This much will be allocated.
+            raise Damaged
+        planes = _contexts.decompressor.decompress(stored)
+    except ZstdError:
+        raise Damaged from None
+    into[:] = byte_planes.join_floats(planes)
 
 
 def _decompress(stored: memoryview, into: memoryview) -> None:
@@ -196,7 +262,7 @@ def _decompress(stored: memoryview, into: memoryview) -> None:
 # --- what to compress -----------------------------------------------------------------------------
 
 
-def estimate_stored_bytes(buffers: Sequence[Piece]) -> int | None:
+def estimate_stored_bytes(buffers: Sequence[Piece], *, splits_floats: bool = False) -> int | None:
     """Estimate a value's size after compression, from evenly spaced samples.
 
     Returns:
@@ -209,6 +275,7 @@ def estimate_stored_bytes(buffers: Sequence[Piece]) -> int | None:
 
     sample_count = min(max(size_bytes // BYTES_PER_SAMPLE, MIN_SAMPLES), MAX_SAMPLES)
     sample_bytes = min(max(size_bytes // SAMPLE_DIVISOR, MIN_SAMPLE_BYTES), FRAME_BYTES)
+    taken_bytes = max(sample_bytes, FLOATS_SAMPLE_BYTES) if splits_floats else sample_bytes
     step_bytes = size_bytes // sample_count
 
     shares: list[float] = []
@@ -219,7 +286,11 @@ def estimate_stored_bytes(buffers: Sequence[Piece]) -> int | None:
         if is_deferred and len(deferred_shares) % DEFERRED_SAMPLE_STEP:
             share = deferred_shares[-1]
         else:
-            share = _stored_share(_take(buffers, index, position - starts[index], sample_bytes))
+            offset = position - starts[index]
+            sample = memoryview(_take(buffers, index, offset, taken_bytes))
+            share = _stored_share(sample[:sample_bytes])
+            if splits_floats and share > MIN_FLOATS_SHARE:
+                share = min(share, _floats_share(sample))
 
         shares.append(share)
         if is_deferred:
@@ -244,6 +315,11 @@ def _take(buffers: Sequence[Piece], index: int, offset: int, size_bytes: int) ->
 
 def _stored_share(sample: Buffer) -> float:
     return min(len(_contexts.compressor.compress(sample)) / len(sample), 1.0)
+
+
+def _floats_share(sample: Buffer) -> float:
+    compressed = _compress_floats(sample)
+    return 1.0 if compressed is None else len(compressed) / len(sample)
 
 
 def helper_count(size_bytes: int) -> int:

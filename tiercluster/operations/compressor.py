@@ -18,21 +18,25 @@ from .steps import CpuWork, Procedure
 MIN_FOLLOWED_BYTES = 2**15  # Each send has a fixed cost at both ends, so small frames are joined.
 
 
-def compress_if_worthwhile(value: Large) -> Procedure[Large]:
+def compress_if_worthwhile(value: Large, *, splits_floats: bool = False) -> Procedure[Large]:
     """Return a value that fits an entry in its compressed form, or else the value itself."""
-    if value.flags == COMPRESSED or compression.estimate_stored_bytes(value.buffers) is None:
+    if value.flags == COMPRESSED:
+        return value
+    if compression.estimate_stored_bytes(value.buffers, splits_floats=splits_floats) is None:
         return value
 
-    buffers = yield from compress(value.buffers, value.flags)
+    buffers = yield from compress(value.buffers, value.flags, splits_floats=splits_floats)
     compressed = value._replace(buffers=buffers, flags=COMPRESSED)
     has_shrunk = compressed.size_bytes < compression.MAX_STORED_SHARE * value.size_bytes
     return compressed if has_shrunk else value  # The samples may not have been typical.
 
 
-def compress(buffers: Sequence[Piece], flags: int) -> Procedure[list[Buffer]]:
+def compress(
+    buffers: Sequence[Piece], flags: int, *, splits_floats: bool = False
+) -> Procedure[list[Buffer]]:
     """Compress a value that fits an entry, and return its header, its frames and its index."""
     size_bytes = sum(map(len, buffers))
-    compressor = Compressor()
+    compressor = Compressor(splits_floats=splits_floats)
     compressor.feed(buffers, is_last=True)
     compressor.start_round(compression.helper_count(size_bytes))
     if size_bytes < compression.MIN_THREAD_BYTES:
@@ -49,13 +53,17 @@ class Compressor:
     in `follow` or `finish_round`, works too, so a round ends even if no helper ever runs. Call
     `feed` and `take` only between rounds.
 
+    Args:
+        splits_floats: Allow frames of floats, which older clients cannot read (see `compression`).
+
     Attributes:
         input_bytes: The original size of all frames so far.
         ready_bytes: The size of the output that has not been taken yet.
         has_input: Whether some of the bytes passed to `feed` may still be uncompressed.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, splits_floats: bool = False) -> None:
+        self._splits_floats = splits_floats
         self.input_bytes = 0
         self.ready_bytes = 0
         self.has_input = False
@@ -73,7 +81,7 @@ class Compressor:
         self._ready: list[Buffer] = []
         self._ready_count = 0
         self._index: bytearray | None = bytearray()  # None once it is part of the output
-        self._was_last_frame_plain = False
+        self._samples_first = False
         self._error: BaseException | None = None
 
     def feed(self, buffers: Sequence[Piece], *, is_last: bool) -> None:
@@ -170,10 +178,12 @@ class Compressor:
                 number = self._taken_count
                 self._taken_count += 1
 
-            # Data that does not shrink comes in long runs, such as one array among several.
+            # Noise and floats come in long runs, such as one array among several.
             data = views[0] if len(views) == 1 else b"".join(views)
-            frame = compression.pack_frame(data, samples_first=self._was_last_frame_plain)
-            self._was_last_frame_plain = len(frame) > len(data)
+            frame = compression.pack_frame(
+                data, samples_first=self._samples_first, splits_floats=self._splits_floats
+            )
+            self._samples_first = not compression.needed_usual_compression(frame, len(data))
             self._add_frame(number, frame, len(data))
         except BaseException as error:  # noqa: BLE001 - whoever waits for output raises it
             self._fail(error)

@@ -1,4 +1,4 @@
-"""Frames of small numbers shrink more as byte planes, and come back exactly, even without NumPy."""
+"""Small numbers and floats shrink as byte planes, and come back exactly, even without NumPy."""
 
 from __future__ import annotations
 
@@ -13,9 +13,22 @@ from tests.harness.samples import noise, prose
 from tests.harness.seeds import seeds
 from tiercluster.operations import byte_planes
 from tiercluster.operations.byte_planes import BLOCK_BYTES
-from tiercluster.operations.compression import FRAME_BYTES, LENGTH, pack_frame, unpack_frame
+from tiercluster.operations.compression import (
+    FRAME_BYTES,
+    LENGTH,
+    Damaged,
+    estimate_stored_bytes,
+    pack_frame,
+    unpack_frame,
+)
 
 COUNTS = numpy.random.default_rng(0).geometric(0.01, size=FRAME_BYTES // 8).tobytes()
+WEIGHTS = numpy.random.default_rng(0).normal(scale=0.05, size=FRAME_BYTES // 2).astype("f4")
+FLOATS = {
+    "float32": WEIGHTS.tobytes()[:FRAME_BYTES],
+    "float16": WEIGHTS.astype("f2").tobytes(),
+    "bfloat16": (WEIGHTS.view("u4") >> 16).astype("u2").tobytes(),
+}
 
 
 def unpacked(frame: bytes, size_bytes: int) -> bytes:
@@ -65,3 +78,53 @@ def test_planes_that_do_not_match_their_map_are_refused(marks: bytes) -> None:
     assert byte_planes.join(bytes(8), BLOCK_BYTES) == bytes(BLOCK_BYTES)
     with pytest.raises(ValueError, match="do not match"):
         byte_planes.join(marks, BLOCK_BYTES)
+
+
+@pytest.mark.parametrize("samples_first", [False, True])
+@pytest.mark.parametrize("kind", FLOATS)
+def test_floats_shrink_more_than_with_zstandard_alone(kind: str, samples_first: bool) -> None:
+    data = FLOATS[kind]
+    frame = pack_frame(data, samples_first=samples_first, splits_floats=True)
+    assert len(frame) < 0.93 * len(zstandard.compress(data, 1))
+    assert unpacked(frame, len(data)) == data
+    assert estimate_stored_bytes([data], splits_floats=True) == pytest.approx(len(frame), rel=0.03)
+
+
+@pytest.mark.parametrize("has_numpy", [True, False])
+@pytest.mark.parametrize("offset", range(1, 8))
+def test_floats_of_any_length_and_alignment_come_back(
+    offset: int, has_numpy: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data = memoryview(FLOATS["float32"])[offset:]
+    frame = pack_frame(data, splits_floats=True)
+    assert len(frame) < 0.85 * len(data)
+    if not has_numpy:
+        monkeypatch.setitem(sys.modules, "numpy", None)
+    assert unpacked(frame, len(data)) == data
+
+
+def test_floats_are_split_only_on_request_and_with_numpy(monkeypatch: pytest.MonkeyPatch) -> None:
+    data = FLOATS["float32"]
+    assert estimate_stored_bytes([data]) is None
+    assert pack_frame(data)[LENGTH.size :] == data
+
+    monkeypatch.setitem(sys.modules, "numpy", None)
+    assert pack_frame(data, splits_floats=True)[LENGTH.size :] == data
+
+
+def test_other_data_and_repeated_floats_are_packed_as_ever() -> None:
+    prices = numpy.random.default_rng(0).choice(WEIGHTS[:5000].astype("f8") / 3, FRAME_BYTES // 8)
+    for data in prose(1, FRAME_BYTES), noise(1, FRAME_BYTES), COUNTS, prices.tobytes(), b"x":
+        assert pack_frame(data, splits_floats=True) == pack_frame(data)
+
+
+def test_a_frame_of_floats_must_be_whole_and_have_the_expected_size() -> None:
+    frame = pack_frame(FLOATS["float32"], splits_floats=True)
+    for stored, size_bytes in (
+        (frame, FRAME_BYTES - 1),
+        (frame, FRAME_BYTES + 1),
+        (frame[:-9], FRAME_BYTES),
+        (frame[: LENGTH.size + 1], FRAME_BYTES),
+    ):
+        with pytest.raises(Damaged):
+            unpacked(stored, size_bytes)
