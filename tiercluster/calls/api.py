@@ -260,7 +260,7 @@ class Api:
         if not value.may_be_entry or self._will_be_file(value, metadata):
             return data, flags
 
-        compressed = yield from compress_if_worthwhile(value)
+        compressed = yield from compress_if_worthwhile(value, splits_floats=metadata.splits_floats)
         return (data, flags) if compressed is value else (compressed, ENVELOPE)
 
     def _will_be_file(self, value: Large, metadata: Metadata) -> bool:
@@ -274,7 +274,9 @@ class Api:
         if not persists or size_bytes > self.store.inline_bytes:
             return True
 
-        stored_bytes = compression.estimate_stored_bytes(value.buffers)
+        stored_bytes = compression.estimate_stored_bytes(
+            value.buffers, splits_floats=metadata.splits_floats
+        )
         return stored_bytes is None or stored_bytes > self.store.file_bytes
 
     def build_entry(

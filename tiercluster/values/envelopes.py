@@ -71,6 +71,8 @@ class Metadata(NamedTuple):
         trace: The encoded record of the inputs that a cached function read to compute the value.
         busy_s: How long a cached function would have taken on an idle machine, if that is known. It
             is not stored in the envelope, but in the catalog of the function's results.
+        splits_floats: The value may be compressed as floats, which older clients cannot read. Only
+            a cached function with default keys sets this, since its older clients simply miss.
     """
 
     tokens: Tokens = ()
@@ -81,6 +83,7 @@ class Metadata(NamedTuple):
     has_persistent_tokens: bool = False
     trace: bytes = b""
     busy_s: float | None = None
+    splits_floats: bool = False
 
 
 NO_METADATA = Metadata()

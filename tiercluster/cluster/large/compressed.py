@@ -40,8 +40,9 @@ STEP_DIVISOR = 3  # one step of a download fetches at most this fraction (1 / n)
 class CompressingUpload:
     """An `Upload` that compresses the value, if the bytes of its first `send` are worth it."""
 
-    def __init__(self, upload: Upload) -> None:
+    def __init__(self, upload: Upload, *, splits_floats: bool = False) -> None:
         self._upload = upload
+        self._splits_floats = splits_floats
         self.expect = upload.expect
         self.abandon = upload.abandon
 
@@ -54,9 +55,13 @@ class CompressingUpload:
         """Compress and upload the next bytes. `Upload.send` describes the arguments."""
         if not self._has_decided and any(map(len, buffers)):
             self._has_decided = True
-            estimated_bytes = yield CpuWork(partial(compression.estimate_stored_bytes, buffers))
+            estimated_bytes = yield CpuWork(
+                partial(
+                    compression.estimate_stored_bytes, buffers, splits_floats=self._splits_floats
+                )
+            )
             if estimated_bytes is not None:
-                self._compressor = Compressor()
+                self._compressor = Compressor(splits_floats=self._splits_floats)
                 self._part_bytes = yield from self._upload.plan(estimated_bytes, is_whole_value)
 
         if self._compressor is None or not any(map(len, buffers)):

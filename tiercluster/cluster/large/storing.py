@@ -47,7 +47,8 @@ def _store(
         if isinstance(error, DiskTooSlow):
             context.uploads.note_stall()
         if value.may_be_entry:
-            value = yield from compress_if_worthwhile(value)
+            splits_floats = value.metadata.splits_floats
+            value = yield from compress_if_worthwhile(value, splits_floats=splits_floats)
         entry = in_one_entry(value)
         if entry is None:
             raise
@@ -63,6 +64,6 @@ def _upload(upload: Upload, value: Large, commit: Commit) -> Procedure[int]:
         yield from upload.send([start[HEADER_BYTES:], *value.buffers[1:]], is_whole_value=True)
         return (yield from upload.finish(header.flags, commit, header.size_bytes))
 
-    sender = CompressingUpload(upload)
+    sender = CompressingUpload(upload, splits_floats=value.metadata.splits_floats)
     yield from sender.send(value.buffers, is_whole_value=True)
     return (yield from sender.finish(value.flags, commit))

@@ -319,7 +319,11 @@ class CachedCalls:
             history=self._history,
             variants=self._variants,
             source=self.source,
-            base_metadata=Metadata(is_optional=True, persist=self._persist),
+            base_metadata=Metadata(
+                is_optional=True,
+                persist=self._persist,
+                splits_floats=self._keys.scheme.has_variants,
+            ),
             has_previews=self._caching.previews,
             hidden_types=tuple(self.tracking.hash_by),
         )
