@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
+from itertools import batched
+from typing import NamedTuple
 
 from tiercluster.errors import TierclusterError
 from tiercluster.operations.globs import Pattern
+from tiercluster.operations.operations import DeleteOp
 from tiercluster.operations.selectors import Selection, selects
 from tiercluster.operations.steps import Procedure, with_deadline
 from tiercluster.values.keys import Key, Space, decode_text
@@ -16,6 +20,8 @@ from .api import Api
 from .unconfirmed import BulkDelete
 
 PAGE_KEYS = 1000  # for callers that go on to read the values
+MIN_BULK_GROUPS = 16  # fewer are deleted sooner one by one
+MAX_LISTED_PER_GROUP = 400  # listing this many keys twice takes about as long as one prefix delete
 
 
 OnKeys = Callable[[int], object]  # a progress callback: gets the number of keys just handled
@@ -183,6 +189,77 @@ def _list_and_delete(api: Api, prefix: str, selection: Selection) -> Procedure[l
     listed_keys = yield from all_keys(api, prefix)
     yield from api.store.delete_selected(selection.encode(), on_deleted=None)
     return [api.space.text(key) for key in listed_keys if selection.has(key)]
+
+
+class DeletedGroups(NamedTuple):
+    """The outcome of `delete_groups_by_name`.
+
+    Attributes:
+        keys: The keys that were deleted.
+        finished: The groups of which no earlier entry is left.
+    """
+
+    keys: list[str]
+    finished: set[str]
+
+
+def delete_groups_by_name(api: Api, groups: Sequence[str]) -> Procedure[DeletedGroups]:
+    """Try to do the work of `delete_group` for many groups, with a few requests.
+
+    The groups must differ only in their hash tags. This lists all keys that begin like them, and
+    deletes those of the groups by name. It gives up if there are too many keys, if a listing may be
+    incomplete, or if a request fails. So call `delete_group` for each group that is not finished.
+    """
+    outcome = DeletedGroups(keys=[], finished=set())
+    if len(groups) < MIN_BULK_GROUPS:
+        return outcome
+
+    group_by_prefix = {api.space.starting_with(group): group for group in groups}
+    first_prefix = next(iter(group_by_prefix))
+    shared_start = first_prefix[: first_prefix.rindex(b"{") + 1]
+
+    def listable_version() -> Procedure[int | None]:
+        return api.store.scan(shared_start).listable_version()
+
+    def list_keys() -> Procedure[dict[bytes, str] | None]:
+        """Return the group of each key that is in one; None if there are too many other keys."""
+        cursor = api.store.scan(shared_start)
+        cursor.include_every_copy()
+
+        group_by_key = {}
+        listed_count = 0
+        while not cursor.is_done:
+            if listed_count > MAX_LISTED_PER_GROUP * len(groups):
+                return None
+            keys = yield from cursor.page(2 * PAGE_KEYS)
+            listed_count += len(keys)
+            for key in keys:
+                end_of_hash_tag = key.find(b"}", len(shared_start)) + 1
+                group = group_by_prefix.get(key[:end_of_hash_tag])
+                if group is not None:
+                    group_by_key[key] = group
+        return group_by_key
+
+    with suppress(TierclusterError):
+        version = yield from listable_version()
+        if version is None:
+            return outcome
+        listed_keys = yield from list_keys()
+        if listed_keys is None:
+            return outcome
+
+        for chunk in batched(listed_keys, PAGE_KEYS, strict=False):
+            yield DeleteOp(chunk)
+            outcome.keys.extend(map(api.space.text, chunk))
+
+        # Unlike a prefix delete, these steps are not atomic, so look for keys that have escaped:
+        # 1. We list the claim of a computation that is running.
+        # 2. It moves its claim to another key of the group, because it has changed an input.
+        # 3. We delete only the old key, so its result would be stored.
+        new_keys = yield from list_keys()
+        if new_keys is not None and version == (yield from listable_version()):
+            outcome.finished.update(set(groups).difference(new_keys.values()))
+    return outcome
 
 
 def bulk_delete_of(api: Api, selector: bytes) -> BulkDelete:

@@ -12,7 +12,15 @@ from bisect import bisect_left
 from collections.abc import Callable
 from contextlib import suppress
 
-from tiercluster.cluster.protocol.messages import MAX_SCAN_PAGE, Count, Kind, Reclaim, UsageQuery
+from tiercluster.cluster.protocol.messages import (
+    MAX_SCAN_PAGE,
+    Count,
+    Kind,
+    Reclaim,
+    StatusQuery,
+    UsageQuery,
+)
+from tiercluster.cluster.protocol.node_status import decode_status
 from tiercluster.cluster.protocol.routing import POSITION_BITS, SLOTS, Router
 from tiercluster.cluster.protocol.usage import NodeUsage, decode_usage
 from tiercluster.cluster.session.operations import (
@@ -31,6 +39,7 @@ from tiercluster.operations.operations import PeekOp
 from tiercluster.operations.selectors import prefix_of
 from tiercluster.operations.stems import MAX_SKIPPED_STEMS
 from tiercluster.operations.steps import Pause, Procedure
+from tiercluster.tiermap.types import Member, MemberState, TierState
 
 POLL_S = 0.02
 _NO_SERVING_MEMBER = "no member is serving in the latest map"
@@ -52,6 +61,7 @@ class SlotCursor:
         self._have_slots_moved = False
         self._router: Router | None = None
         self._skipped_stems: tuple[bytes, ...] = ()
+        self._wants_every_copy = False
 
     @property
     def is_done(self) -> bool:
@@ -60,6 +70,27 @@ class SlotCursor:
     def skip(self, stem: bytes) -> None:
         if stem not in self._skipped_stems and len(self._skipped_stems) < MAX_SKIPPED_STEMS:
             self._skipped_stems += (stem,)
+
+    def include_every_copy(self) -> None:
+        self._wants_every_copy = True
+
+    def listable_version(self) -> Procedure[int | None]:
+        """Return the map's version, unless scans pass over a node or a tier that may come back."""
+        router = yield from fetch_map()
+        tier_map = router.tier_map
+        if not all(map(_is_in_full_service, tier_map.present)):
+            return None
+
+        # Ask the nodes too, because a node stops using a failing tier before the map says so.
+        for member in tier_map.present:
+            request = NodeOp(Kind.STATUS, member.id, StatusQuery())
+            yield request
+            status = decode_status(request.result)
+            if not status.tiers or any(tier.is_tripped or tier.errors for tier in status.tiers):
+                return None
+            if tier_map.copies > 1 and not status.scans_replicas:
+                return None
+        return tier_map.version
 
     def page(self, most: int) -> Procedure[list[bytes]]:
         """Fetch up to ``most`` more keys from the owner of the first unfinished slot.
@@ -77,7 +108,12 @@ class SlotCursor:
             raise Unavailable(_NO_SERVING_MEMBER)
 
         operation = ScanOp(
-            node, self._prefix, cursor, min(most, MAX_SCAN_PAGE), self._skipped_stems
+            node,
+            self._prefix,
+            cursor,
+            min(most, MAX_SCAN_PAGE),
+            self._skipped_stems,
+            with_replicas=self._wants_every_copy and router.tier_map.copies > 1,
         )
         latest_router = yield from _ask_owner(router, operation)
         self._router = latest_router
@@ -126,6 +162,16 @@ class SlotCursor:
             previous_cursor = self._cursor_by_begun_slot.get(end_slot, 0)
             self._cursor_by_begun_slot[end_slot] = max(previous_cursor, end_cursor)
         return covered_slots
+
+
+def _is_in_full_service(member: Member) -> bool:
+    """Return whether a member serves, has all recent writes, and has no tier out of service."""
+    is_behind = member.out_of_sync or member.catching_up or member.guest_slots
+    has_working_tiers = all(
+        record.state in (TierState.UP, TierState.DRAINED) and not record.suspect
+        for record in member.tiers
+    )
+    return member.lifecycle is MemberState.SERVING and has_working_tiers and not is_behind
 
 
 def _start_of(slot: int) -> int:

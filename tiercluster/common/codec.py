@@ -417,6 +417,11 @@ def _mapping_form(key_form: Form, value_form: Form) -> Form:
 # --- Classes --------------------------------------------------------------------------------------
 
 
+# The metadata of a last field that older releases do not know. They reject an array that has it, so
+# it is sent only if it differs from its default.
+ADDITION = {"is_addition": True}
+
+
 def annotations_of(cls: type[Any]) -> dict[str, Any]:
     """Return the fields of a dataclass or TypedDict in order, with their types and limits."""
     hints = get_type_hints(cls, include_extras=True)
@@ -450,7 +455,22 @@ def record(cls: type[Any], *, omits_defaults: bool = False) -> Form:
 
     needs_keywords = any(field.kw_only for field in fields(cls))
     construct = construct_with_keywords if needs_keywords else cls
-    return _array_form(cls.__name__, field_forms, construct, _tuple_getter(names), defaults)
+    form = _array_form(cls.__name__, field_forms, construct, _tuple_getter(names), defaults)
+    if defaults and fields(cls)[-1].metadata == ADDITION:
+        return _without_unused_addition(form, len(names), defaults[-1])
+    return form
+
+
+def _without_unused_addition(form: Form, field_count: int, default: Any) -> Form:
+    """Return a form that leaves out the last field whenever that has its default."""
+
+    def pack(instance: Any) -> list[Any]:
+        plain: list[Any] = form.plain(instance)
+        if len(plain) == field_count and plain[-1] == default:
+            plain.pop()
+        return plain
+
+    return Form(form.unpack, pack)
 
 
 def _tuple_getter(names: tuple[str, ...]) -> Convert:

@@ -267,6 +267,18 @@ class _Cursor:
         if self._start.startswith(stem):
             self._start = prefix_upper_bound(stem)
 
+    def include_every_copy(self) -> None:
+        pass  # Each entry has only one copy.
+
+    def listable_version(self) -> Procedure[int | None]:
+        """Sync all earlier removals, since a power cut could otherwise undo an eviction."""
+
+        def write_nothing(engine: Engine, timeout_s: float) -> int:
+            engine.write(lambda _transaction: None, timeout_s)
+            return 0
+
+        return run_with_engine(write_nothing)
+
     def page(self, most: int) -> Procedure[list[bytes]]:
         """Return up to ``most`` further keys, and move the cursor past them."""
 

@@ -118,6 +118,16 @@ class Cursor(Protocol):
     def skip(self, stem: bytes) -> None:
         """Let later pages leave out the keys with this stem (`stems.py`)."""
 
+    def include_every_copy(self) -> None:
+        """Let later pages also list the keys that their owner has evicted, but a replica has."""
+
+    def listable_version(self) -> Procedure[int | None]:
+        """Return a number if no entry that scans leave out can ever come back, or else None.
+
+        A scan with `include_every_copy` is complete if this returns the same number before and
+        after it.
+        """
+
     def page(self, most: int) -> Procedure[list[bytes]]:
         """Return the next keys. A page may be empty although the scan is not done.
 

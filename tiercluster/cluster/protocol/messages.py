@@ -8,14 +8,23 @@ of a request are in its ``check``. `codec` puts the header around them.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum, IntEnum, auto
 from functools import partial
 from math import copysign
 from operator import itemgetter
 from typing import Annotated, Any, NamedTuple, dataclass_transform
 
-from tiercluster.common.codec import Form, Range, Size, Unsigned, nested, other_protocol, packed
+from tiercluster.common.codec import (
+    ADDITION,
+    Form,
+    Range,
+    Size,
+    Unsigned,
+    nested,
+    other_protocol,
+    packed,
+)
 from tiercluster.operations.operations import UNSTORED as UNSTORED
 from tiercluster.operations.operations import FoundIn as FoundIn
 from tiercluster.operations.operations import Mode as Mode
@@ -955,12 +964,15 @@ class Scan(Fields):
         prefix: An encoded prefix, which begins with a namespace.
         cursor: Where to continue. It means the same on all nodes: ``(slot << 24) + hash``.
         skipped_stems: The keys with these stems may be left out; see `operations/stems.py`.
+        with_replicas: Also list the keys that only a replica still has, since the owner has evicted
+            them. Send this only to a node whose status has ``scans_replicas``.
     """
 
     prefix: Prefix
     cursor: int
     limit: int
     skipped_stems: Annotated[tuple[EncodedKey, ...], _joined_keys(MAX_SKIPPED_STEMS)] = ()
+    with_replicas: bool = field(default=False, metadata=ADDITION)
 
 
 @message

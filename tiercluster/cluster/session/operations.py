@@ -414,8 +414,10 @@ class ScanOp(NodeOp):
         cursor: int,
         limit: int,
         skipped_stems: tuple[bytes, ...] = (),
+        *,
+        with_replicas: bool = False,
     ) -> None:
-        super().__init__(Kind.SCAN, node, Scan(prefix, cursor, limit, skipped_stems))
+        super().__init__(Kind.SCAN, node, Scan(prefix, cursor, limit, skipped_stems, with_replicas))
 
     @property
     def page(self) -> Page:

@@ -986,6 +986,7 @@ class Verbs:
             max_entries=max(target_entries, PAGE_ENTRIES),
             target_entries=target_entries,
             skipped_stems=args.skipped_stems,
+            asks_all_replicas=args.with_replicas,
         )
         self.walk.keys(listing, send_page, now)
         return None

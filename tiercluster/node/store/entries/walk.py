@@ -75,6 +75,7 @@ class Listing:
     max_bytes: int = field(default_factory=lambda: BYTES_PER_TURN)
     skips: Container[object] = ()  # the addresses, or keys in hot, of entries to leave out
     skipped_stems: tuple[bytes, ...] = ()  # of keys that may be left out
+    asks_all_replicas: bool = False  # even for complete slots, to find evicted keys
     # Also list the on-disk records of persistent entries that are in the hot tier.
     include_hot_copies: bool = False
     end: int = END_OF_SCAN
@@ -453,6 +454,8 @@ class Walk:
         is_for_client = bool(listing.prefix)  # only a backfill lists keys without a prefix
         if is_for_client:
             doubtful_slots.update(listing.unreadable_slots)  # slots with entries in a failed tier
+        if listing.asks_all_replicas:
+            doubtful_slots.update(listing.slots)
         if not doubtful_slots:
             return []
 

@@ -272,6 +272,17 @@ def test_a_slot_that_becomes_complete_while_its_page_is_read_is_listed_whole() -
     assert set(page.keys) >= {name for name in values if slot_of(name) < end} != set()
 
 
+def test_a_scan_lists_a_key_that_only_a_replica_has_kept_if_it_is_asked_to() -> None:
+    cluster = Cluster()
+    (name,) = cluster.keys_of("n1", "n2")
+    cluster.store(name, b"v")
+    cluster.run_until_stable()
+    cluster["n1"].shard.store.forget(name, slot_of(name))  # as an eviction does
+
+    assert cluster.ask("n1", Scan(b"\0", 0, 1000))[1] == Page((), -1)
+    assert cluster.ask("n1", Scan(b"\0", 0, 1000, with_replicas=True))[1] == Page((name,), -1)
+
+
 def on_disk_and_in_hot() -> tuple[Cluster, bytes, bytes]:
     """n1 owns both keys. n2 has them in hot."""
     cluster = Cluster()
