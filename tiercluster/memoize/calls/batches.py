@@ -416,9 +416,13 @@ class BatchedCalls(CachedCalls):
         prefixes = yield from self._try_deriving_key(self._item_key_prefixes(scheme, batch))
         distinct_prefixes = list(dict.fromkeys(prefixes or ()))
 
-        has_deleted = False
+        in_bulk = yield from scans.delete_groups_by_name(self._api, distinct_prefixes)
+        for keys in claims.in_chunks(in_bulk.keys):
+            yield from self._catalog.invalidate(keys)
+
+        has_deleted = bool(in_bulk.keys)
         for chunk in claims.in_chunks(distinct_prefixes):
-            has_deleted |= yield from self._delete_by_prefixes(chunk)
+            has_deleted |= yield from self._delete_by_prefixes(chunk, finished=in_bulk.finished)
         return has_deleted
 
     def _delete_items_with_custom_keys(self, batch: Batch) -> Procedure[bool]:
@@ -430,10 +434,14 @@ class BatchedCalls(CachedCalls):
             has_deleted |= yield from self._delete_keys(chunk, call_ids=chunk)
         return has_deleted
 
-    def _delete_by_prefixes(self, prefixes: Sequence[str]) -> Procedure[bool]:
-        """Delete all results with these key prefixes, and return whether there were any."""
+    def _delete_by_prefixes(self, prefixes: Sequence[str], finished: set[str]) -> Procedure[bool]:
+        """Delete all results with these key prefixes, and return whether there were any.
+
+        For the prefixes that are ``finished``, only the callers' results are left to invalidate.
+        """
         deleted_keys: list[str] = []
-        delete_results = self._delete_each_prefix(prefixes, on_deleted=deleted_keys.extend)
+        unfinished = [prefix for prefix in prefixes if prefix not in finished]
+        delete_results = self._delete_each_prefix(unfinished, on_deleted=deleted_keys.extend)
 
         # Other cached functions may have used these results, so invalidate their results as well.
         delete_all = self._call_tags.invalidate_after(self._api, delete_results, prefixes)
