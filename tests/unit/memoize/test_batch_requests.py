@@ -11,6 +11,7 @@ import pytest
 import tiercluster
 from tiercluster import Client
 from tiercluster.calls import scans
+from tiercluster.memoize.keys.trust import Trust
 
 ITEMS = list(range(2 * scans.MIN_BULK_GROUPS))
 FACTOR = [2]
@@ -109,3 +110,25 @@ def test_invalidating_many_items_reaches_their_callers(store: Client) -> None:
     PRICE[0] = 5
     cached.invalidate(ITEMS)
     assert total() == 30
+
+
+def test_hits_check_a_changed_file_only_a_few_times(
+    store: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    checks = []
+    accepts = Trust.accepts
+    monkeypatch.setattr(Trust, "accepts", lambda *args: checks.append(1) or accepts(*args))
+    cached = store.batched(batch_size=256, **OPTIONS)(scale_by_file)
+
+    # Each state of the file also brings new items, whose results are in other variants.
+    items: list[int] = []
+    for offset in 0, 10, 200, 10, 3000, 40000, 500000:
+        set_offset(offset)
+        items += range(offset + len(items), offset + len(items) + 50)
+        items.sort(key=lambda item: item % 7)
+        computed_by(cached, items)
+        assert computed_by(cached, items) == []
+
+        checks.clear()
+        assert computed_by(cached, items) == []
+        assert len(checks) <= 40

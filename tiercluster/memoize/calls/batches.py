@@ -1060,7 +1060,7 @@ class BatchedCalls(CachedCalls):
             unread = unread[len(chunk) :]
 
             started_at = monotonic()
-            hit_count = yield from self._read_chunk(chunk, into=into)
+            hit_count = yield from self._variants.read_values(chunk, into=into)
             pace.adjust(hit_count, elapsed_s=monotonic() - started_at)
             total_hit_count += hit_count
         return total_hit_count
@@ -1076,41 +1076,6 @@ class BatchedCalls(CachedCalls):
         yield peek
         stored = {index // keys_per_call for index, version in enumerate(peek.versions) if version}
         return [calls[index] for index in sorted(stored)]
-
-    def _read_chunk(self, calls: list[Call], into: dict[Key, Any]) -> Procedure[int]:
-        """Read these calls' values into a dict with one bulk read. Return how many were found."""
-        size_before = len(into)
-        read = self._api.read_many([call.key for call in calls], into)
-        yield from self._api.errors.or_recompute(read, self._variants.on_unreadable_result)
-
-        hit_count = len(into) - size_before
-        yield from self._add_values_of_variants(calls, into, has_misses=hit_count < len(calls))
-        return len(into) - size_before
-
-    def _add_values_of_variants(
-        self, calls: list[Call], values: dict[Key, Any], *, has_misses: bool
-    ) -> Procedure[None]:
-        """Look for the calls that are not in ``values`` under their alternative keys (variants).
-
-        A call has several keys if it was computed from different files. Few functions have such
-        results, so this first finds out whether ours does.
-        """
-        if has_misses:
-            yield from self._variants.detect_variants(calls)  # may set `searches_all_variants`
-
-        if self._keys.scheme.searches_all_variants:
-            missed_calls = [call for call in calls if call.key not in values]
-            variant_values = yield from self._read_variants(missed_calls)
-            values.update(variant_values)
-
-    def _read_variants(self, calls: list[Call]) -> Procedure[dict[Key, Any]]:
-        """Return the usable results in the calls' other variants, by the calls' own keys."""
-        choices = yield from self._variants.choose(calls)
-        return {
-            call.key: choice.cached.value
-            for call, choice in zip(calls, choices, strict=True)
-            if choice.cached is not None
-        }
 
     # --- computing rows ---------------------------------------------------------------------------
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import Api
 from tiercluster.errors import SerializationError, TierclusterError
@@ -30,7 +30,7 @@ from tiercluster.values.encodings import MANIFEST
 from tiercluster.values.envelopes import Envelope
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import MAX_VARIANTS
-from tiercluster.values.result_keys import variant_keys
+from tiercluster.values.result_keys import variant_keys, with_variant
 
 LONG_RUN_S: Final = 1.0  # users notice when a result that took this long is computed again
 LARGE_RESULT_BYTES: Final = 4 * 2**20
@@ -139,6 +139,7 @@ class Variants:
         self._scheme = keys.scheme
         self._function_name = keys.name
         self._has_tried_detection = False
+        self._likely_variants = [0]  # those in which `read_values` last found results
 
     def on_unreadable_result(self, error: SerializationError) -> None:
         """React to a cached result that this process cannot decode.
@@ -156,6 +157,61 @@ class Variants:
         if not self._scheme.has_variants:
             return []
         return [self._scheme.in_variant(call, variant).key for variant in range(1, MAX_VARIANTS)]
+
+    def read_values(self, calls: Sequence[Call], into: dict[Key, Any]) -> Procedure[int]:
+        """Add the usable results of a batch's calls to a dict, by the calls' own keys.
+
+        The items of a batch mostly have their results in the same one or two variants. So this
+        reads the variants that have served the previous items in bulk, and searches call by call
+        only for the rest.
+
+        Returns:
+            How many results were found.
+        """
+        missed_calls = list(calls)
+        used_variants = set()
+        for variant in self._likely_variants:
+            keys = [self._key_in_variant(call, variant) for call in missed_calls]
+            values: dict[Key, Any] = {}
+            read = self._api.read_many(keys, values)
+            yield from self._api.errors.or_recompute(read, self.on_unreadable_result)
+            if values:
+                used_variants.add(variant)
+
+            still_missed = []
+            for call, key in zip(missed_calls, keys, strict=True):
+                if key in values:
+                    into[call.key] = values[key]
+                else:
+                    still_missed.append(call)
+            missed_calls = still_missed
+            if not missed_calls:
+                break
+
+        hit_count = len(calls) - len(missed_calls)
+        if missed_calls:
+            yield from self.detect_variants(calls)  # may set `searches_all_variants`
+        if missed_calls and self._scheme.searches_all_variants:
+            choices = yield from self.choose(missed_calls)
+            for call, choice in zip(missed_calls, choices, strict=True):
+                if choice.cached is not None:
+                    into[call.key] = choice.cached.value
+                    used_variants.add(choice.call.variant)
+                    hit_count += 1
+
+        # A new result takes the first free variant. So an item that has an outdated result has its
+        # usable one in a higher variant, and starting there avoids checking the outdated one.
+        if used_variants:
+            self._likely_variants = sorted(used_variants, reverse=True)
+        return hit_count
+
+    @staticmethod
+    def _key_in_variant(call: Call, variant: int) -> Key:
+        # Hot path: `in_variant` would copy the call of each item.
+        if variant == call.variant:
+            return call.key
+        assert isinstance(call.key, str)  # Only default keys have variants.
+        return with_variant(call.key, variant)
 
     def detect_variants(self, missed_calls: Sequence[Call]) -> Procedure[None]:
         """After a miss, find out whether this function has any calls with several variants.

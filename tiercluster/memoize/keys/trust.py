@@ -149,7 +149,7 @@ class Trust:
                 del entries[index]
 
         # The results in a batch mostly have the same trace, so check each distinct trace only once.
-        accepted_traces = set[object]()
+        verdicts: dict[object, bool] = {}
         for index, entry in list(entries.items()):
             signed = entry.metadata.trace
             if not signed:
@@ -158,13 +158,16 @@ class Trust:
             verdict_key: object = signed[:-SIGNATURE_BYTES]  # each result has its own signature
             if self.kept_changes.has_upgrades:  # which apply only to the results of some code
                 verdict_key = verdict_key, code_version_in(keys[index])
-            if verdict_key in accepted_traces:
-                continue
 
-            is_valid = yield from self.accepts(keys[index], signed)
-            if is_valid:
-                accepted_traces.add(verdict_key)
-            else:
+            is_valid = verdicts.get(verdict_key)
+            if is_valid is None:
+                is_valid = yield from self.accepts(keys[index], signed)
+
+                # A refusal may be due to this one result's signature. That does no harm with
+                # default keys, because each call that misses then searches its own variants.
+                if is_valid or self._keys.scheme.has_variants:
+                    verdicts[verdict_key] = is_valid
+            if not is_valid:
                 del entries[index]
 
     def find_expired(self, traces: Mapping[bytes, bytes]) -> Procedure[set[bytes]]:
