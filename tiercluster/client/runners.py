@@ -1,6 +1,6 @@
 """Runs the cache's side of a call to a cached function, pausing when the function itself must run.
 
-The cache's work is a *procedure*: a generator that yields its I/O steps. When it yields `Compute`,
+The cache's work is a procedure: a generator that yields its I/O steps. When it yields `Compute`,
 the decorator's wrapper calls the user's function directly. That way, we add only one frame to the
 stack, and the function's exceptions do not pass through our generators. See
 docs/design/calls.md#doing-no-harm.

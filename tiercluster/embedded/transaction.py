@@ -471,7 +471,7 @@ class Transaction:
         """Give new entries their places in the eviction order. The lowest priority goes first.
 
         A value's priority grows with its computing time per byte. Besides ordinary values, there
-        are *tokens*, each of which keeps one tag's values valid.
+        are tokens, each of which keeps one tag's values valid.
         """
         state = self.state
         for header, disk_bytes in zip(headers, disk_sizes, strict=True):

@@ -1,6 +1,6 @@
 """Describes the inputs that a cached function is known to have, but that no hit could check.
 
-Such a *hidden input* is, for example, whatever `eval` finds, or the files that another program
+Such a hidden input is, for example, whatever `eval` finds, or the files that another program
 reads. A call that has one runs without the cache, until the user has declared it:
 
     found in the code, before the run --> the call has no key, so nothing is read or stored

@@ -4,7 +4,7 @@
 holder, grantor and ledger. These are the terms for the inside of a node, and each folder's
 docstring adds its own:
 
-- A *node* is a running server, a *peer* is another node, and a *host* is their machine.
+- A *peer* is another node, and a *host* is a machine that runs nodes.
 - The *shard* is the thread that owns the store and serves the requests. `--shards N` runs N nodes
   on one host, each with one shard, so those nodes are called the host's shards too.
 - The *control worker* is the thread that proposes changes to the tier map.

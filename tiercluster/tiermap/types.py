@@ -1,8 +1,5 @@
 """Defines the tier map: the cluster's agreed record of its members and their storage tiers.
 
-Keys are hashed into *slots*, each with an owner and replicas. The *ledger* is a node's database of
-persistent entries.
-
 All types here are frozen and plain, so they cross threads, sockets and snapshots unchanged. Their
 annotations carry their limits, which `encoding` enforces.
 

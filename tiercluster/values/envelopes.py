@@ -1,10 +1,10 @@
 """Wraps an encoded value with its metadata, and unwraps it again.
 
-A value that has metadata, such as tags or a computing time, is stored in an *envelope*:
+A value that has metadata, such as tags or a computing time, is stored in an envelope:
 
     flags of the value | number of tags | computing time | tag, token | ... | value
 
-The result of a cached function may also have a *trace*, the record of the inputs that it has read
+The result of a cached function may also have a trace, the record of the inputs that it has read
 (see `memoize/inputs`). The number of tags then has the bit `_HAS_TRACE`, and the envelope ends:
 
     ... | size of the value | value | trace

@@ -6,7 +6,7 @@
 `DefaultKeys` builds such keys, and `ResultKey.parse` is the only code that takes them apart. The
 braces keep all results for the same arguments on one node.
 
-One call can have several results, its *variants*, which were computed from different files or
+One call can have several results, its variants, which were computed from different files or
 environment variables. Their keys differ only in the last digit.
 """
 

@@ -3,7 +3,7 @@
 The writer sends each part while it fills it, and ends the last one early (`Upload.send_growing`).
 The reader decompresses each frame as soon as all earlier bytes are there.
 
-A compressed value is stored as independent *frames*, followed by an *index* that says which frames
+A compressed value is stored as independent frames, followed by an *index* that says which frames
 hold which bytes of the original value. Members send the stored bytes only in whole *pieces* of
 1 MiB, whose boundaries are not those of the frames.
 """

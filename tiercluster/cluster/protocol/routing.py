@@ -327,12 +327,12 @@ def is_newcomer(tier_map: TierMap, member: Member) -> bool:
 def holders(tier_map: TierMap) -> Choices:
     """Return each slot's owner followed by its replicas; () for a slot if no member serves.
 
-    Normally these *holders* are the first `TierMap.copies` serving members on the slot's preference
+    Normally these holders are the first `TierMap.copies` serving members on the slot's preference
     list. A slot gets further replicas in these cases:
 
     - Up to EXTRA_HOLDERS more are needed to reach another zone or host.
     - A holder's disk is out of service. It keeps the slot, but the next member on the list keeps a
-      copy in its place, as its *stand-in*.
+      copy in its place, as its stand-in.
     - A member will hold the slot once all backfills have ended, or after a rebalance. It becomes a
       replica now, so that the entries arrive before the slot moves.
     - A member could become the next owner. That is any backfilling member ahead of the owner on the

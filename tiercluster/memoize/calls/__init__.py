@@ -1,5 +1,8 @@
 """What a call does: look the result up, or run the function and store it.
 
+A key is *claimed* before its result is computed, and an invalidation meanwhile ends the claim, so
+that the outdated result is not stored. A *row* is one item's part of a batched function's result.
+
 cached_calls    a call of a decorated function; start here
 decoration      which class implements a decorated function
 key_steps       the steps of deriving a key that may wait

@@ -1,17 +1,13 @@
 """Calls of a batched function, which takes a list of items and caches a result row for each.
 
-A key is *claimed* before its row is computed, so that an invalidation during the run is noticed. A
-*record* describes a stored result in listings and explanations.
-
     derive each item's key --> read all in bulk --> split the missing ones into batches; for each:
         claim the keys --> call the function once --> store each row if its claim is intact
 
-A *row* is one item's part of the function's result; see `rows`. A call that cannot be split safely
+A row is one item's part of the function's result; see `rows`. A call that cannot be split safely
 runs whole, and neither reads nor stores anything. The items of a batch are claimed and stored
 together, by the same `CacheFill` as a single call's result. A quick batch takes one round trip,
 because its keys were claimed with those of other batches, and the next batch does not wait for it
-(`overlap`). Like a single call, an item may have several *variants*: results for different files or
-environments. See docs/design/calls.md#batches.
+(`overlap`). See docs/design/calls.md#batches.
 """
 
 from __future__ import annotations

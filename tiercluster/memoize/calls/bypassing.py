@@ -1,7 +1,5 @@
 """Skips (*bypasses*) the cache, or warns, if hashing (*checking*) the inputs is slower than a run.
 
-The *catalog* holds the measurements that all processes share.
-
 This module takes the measurements, reads and writes the catalog, and warns. `payoff` decides.
 """
 

@@ -1,8 +1,5 @@
 """Implements the calls of a cached function: read the cache, and on a miss, compute and store.
 
-A key is *claimed* before its result is computed, so that an invalidation meanwhile is noticed. A
-call may have several results (*variants*), for different files or environments.
-
 The methods are generators that yield their I/O steps, so that sync and async clients share them.
 
     hit, fresh ------------> return the result
@@ -812,7 +809,7 @@ class CachedCalls:
         """After a refresh, delete the old results that it has not overwritten.
 
         A call's old result remains if the new one could not be stored. Its results for other input
-        files (its other *variants*) remain in any case.
+        files (its other variants) remain in any case.
         """
         other_variant_keys = [
             key for call in calls for key in self._variants.keys_of_later_variants(call)

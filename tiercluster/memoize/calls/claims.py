@@ -1,4 +1,4 @@
-"""Reserves (*claims*) a key before its value is computed, so that no invalidation is undone.
+"""Reserves (claims) a key before its value is computed, so that no invalidation is undone.
 
 To *claim* a key is to note the version of its entry, so that the result can be stored by
 compare-and-set. A missing key first gets a *claim entry*.
@@ -342,7 +342,6 @@ def take_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
 def _take_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
     """Move each claim to an unused variant of its key, and store a claim entry there.
 
-    The *variants* of a key are a few alternative keys, under which a call keeps several results.
     A claim ends as OWNED, or as UNCLAIMED if it gets no variant.
     """
     remaining = claims

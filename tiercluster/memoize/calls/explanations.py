@@ -1,8 +1,4 @@
-"""Explains why a call hits or misses, from the stored descriptions (*records*) of earlier results.
-
-A *record* notes a result's key, code version and input hashes. The *catalog* keeps the records,
-even of results that are gone.
-"""
+"""Explains why a call hits or misses, from the stored descriptions (records) of earlier results."""
 
 from __future__ import annotations
 

@@ -1,7 +1,5 @@
 """Implements `Client.get_or_set`: read a key, and on a miss, compute and store its value.
 
-A key is *claimed* before its value is computed, so that an invalidation meanwhile is noticed.
-
 As for a cached function, the key is claimed first, so that a write or a delete during the
 computation wins (`claims`), and the value expires with the results that it uses (`inheritance`).
 """

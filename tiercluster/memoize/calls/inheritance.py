@@ -1,6 +1,6 @@
 """Passes the expiry, tags and invalidation of a cached result on to the results that use it.
 
-A result is stored with a random *token* for each of its tags, and is invalid once a token changes.
+A result is stored with a random token for each of its tags, and is invalid once a token changes.
 Cached calls have automatic tags, too (`CallTags`). An `Inheritance` collects this for a run.
 
 Each run has an `Inheritance`. A cached function that the run calls is a `Source`, and reports:

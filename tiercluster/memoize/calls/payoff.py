@@ -98,7 +98,7 @@ class Payoff:
     def __init__(self) -> None:
         """Start with nothing measured, and assume that caching saves time.
 
-        Each call first *checks* its inputs, which means that it hashes them for the cache key.
+        Each call first checks its inputs, which means that it hashes them for the cache key.
         """
         self.state = State.SAVING_TIME
         self.is_bypass_forbidden = False  # if True, caching stays on even if it is slower

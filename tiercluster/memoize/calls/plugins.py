@@ -1,7 +1,6 @@
 """Makes cached results depend on plugins: the user's modules that are loaded by a computed name.
 
-Each hit checks the plugins' source files, and the globals that they read. A *hidden input* is one
-that no hit could check.
+Each hit checks the plugins' source files, and the globals that they read.
 
 A key covers the code that a function imports with ``import`` statements. It cannot cover
 ``import_module(name)``, `runpy`, an entry point or ``gym.make("envs:Grid")``, whose targets are

@@ -1,6 +1,6 @@
 """Stores the serialized results of a cached function, at once or after an outage.
 
-A key is *claimed* before its result is computed, and an invalidation meanwhile ends the claim.
+A key is claimed before its result is computed, and an invalidation meanwhile ends the claim.
 """
 
 from __future__ import annotations

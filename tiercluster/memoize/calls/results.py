@@ -1,13 +1,8 @@
-"""Fills the cache after a miss: reserves (*claims*) keys, runs the function, and stores results.
-
-An invalidation ends a key's *claim*, so that no outdated result is stored. A result's *trace* lists
-the inputs that a later hit must check, such as files.
+"""Fills the cache after a miss: reserves (claims) keys, runs the function, and stores results.
 
     claim the keys --> read the tags' tokens --> compute --> store each result with its record
                                                                '--not stored--> withdraw its claim
 
-Each tag has a random *token*, which changes when the tag is invalidated. A result's *record*
-describes it in listings and explanations.
 If another caller is computing the same result, a *backup claim* holds a further variant of the key.
 
 A failure of the cluster, at any of these steps, only leaves the result uncached. But if an outage
@@ -94,7 +89,7 @@ _TraceSources = tuple[Metadata, tuple[Input, ...], bool]
 class _RowTemplate(NamedTuple):
     """The parts of an entry that are the same for all rows of an array.
 
-    A *packed* row is one item's part of a numeric array, as bytes. If it is not compressed, its
+    A packed row is one item's part of a numeric array, as bytes. If it is not compressed, its
     entry is ``header + row + trace``.
 
     Attributes:

@@ -1,7 +1,6 @@
 """Runs a cached function after a miss, and records what else its result depends on.
 
-The *trace* is the list of such inputs, which each hit checks. A *hidden input* is one that no hit
-could check, and prevents storing the result. A `Watch` collects what the run reads.
+A `Watch` collects what the run reads.
 
 A key describes what is known before a call. The caller of `begin_run` then takes these steps:
 
@@ -348,7 +347,7 @@ class DefaultKeyRun:
     def build_traces(
         self, call: Call, result: Any, items: Sequence[Any] = ()
     ) -> Procedure[list[bytes]]:
-        """Return the serialized *trace* of each result: the inputs that a later hit must check.
+        """Return the serialized trace of each result: the inputs that a later hit must check.
 
         A trace has two parts. The files and variables that were read can differ between the items
         of a batch. The rest, such as the versions of libraries, is common to all items.

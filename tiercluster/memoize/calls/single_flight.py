@@ -311,7 +311,7 @@ def load_missing(
 def _load_once_in_process(loader: Loader, missed_at: float) -> Procedure[Outcome]:
     """Compute a missing value, unless another thread or task of this process is doing so already.
 
-    The first caller is the *leader*, and its computation is a *flight*. The other callers wait for
+    The first caller is the leader, and its computation is a flight. The other callers wait for
     the flight to end, and then read the cache. If the leader has failed, one of them leads next.
     ``missed_at`` is the monotonic time before the read that has missed.
     """

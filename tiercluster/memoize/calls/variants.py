@@ -1,4 +1,4 @@
-"""Chooses among the *variants* of a call: its cached results for different files or environments.
+"""Chooses among the variants of a call: its cached results for different files or environments.
 
 A result whose recorded inputs differ here, or that this process cannot load, is still right for a
 colleague, another branch or another environment. So it stays, and the new result gets a key that

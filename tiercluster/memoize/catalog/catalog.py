@@ -1,7 +1,6 @@
-"""Reads and writes the *catalog*: metadata about a cached function, with a *record* per result.
+"""Reads and writes the catalog: metadata about a cached function, with a record per result.
 
-A *code version* is a hash of the function's code and globals. A *tombstone* replaces the record of
-a result that was invalidated.
+A *tombstone* replaces the record of a result that was invalidated.
 
 Any entry may be missing, which mostly just leaves a gap in a listing. Only the loss of `Imports`,
 of a `KeptList` or of the entries of `calls/former_names.py` can turn a hit into a miss.

@@ -1,4 +1,4 @@
-"""Parses and reads the entries of the *catalog*, which describes cached functions and results.
+"""Parses and reads the entries of the catalog, which describes cached functions and results.
 
 Any writer can store any bytes there. So all entries are read by `read_entries`, and an entry is
 treated as missing unless `catalog` could have written it under that key.

@@ -1,4 +1,4 @@
-"""Lists the cached functions by scanning the *catalog*, which has a *record* about each result.
+"""Lists the cached functions by scanning the catalog, which has a record about each result.
 
     scan the catalog --> read one record of each version --> peek at the results
                          (it names the function)             (are they there, and how large?)

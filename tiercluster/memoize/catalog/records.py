@@ -1,4 +1,4 @@
-"""The *record* of a cached result: the catalog entry that describes it.
+"""The record of a cached result: the catalog entry that describes it.
 
 Each result has a record, with one exception. For a quick row of a batched function, writing the
 record would take a good part of the time that a hit saves. So a large batch of such rows stores

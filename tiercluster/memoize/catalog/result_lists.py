@@ -1,4 +1,4 @@
-"""Lists the stored results of one cached function, from their *records* in the catalog."""
+"""Lists the stored results of one cached function, from their records in the catalog."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The *code version* in a cache key: the Python release, and a hash of the function's code.
+"""The code version in a cache key: the Python release, and a hash of the function's code.
 
 The release takes four digits, and the hash also covers the globals that the function reads.
 

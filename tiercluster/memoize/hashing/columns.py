@@ -173,7 +173,7 @@ def _split_numpy_values(group: Column) -> list[Column] | None:
 
 
 def _split_containers(cls: type, containers: Column, max_length: int) -> list[Column] | None:
-    """Split built-in containers of the type ``cls`` into flat lists (*columns*).
+    """Split built-in containers of the type ``cls`` into flat lists (columns).
 
     For example, ``[[1, 2], [3]]`` gives a column with a hash of the lengths, and ``[1, 2, 3]``.
     Dicts get one column for their keys and one for their values.

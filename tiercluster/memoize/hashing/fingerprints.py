@@ -952,7 +952,7 @@ class Hasher:
     ) -> list[Any] | None:
         """Describe many containers, dates or numpy values of one type, by lists of their parts.
 
-        For example, many dicts become one list (a *column*) of all their keys and one of all their
+        For example, many dicts become one list (a column) of all their keys and one of all their
         values. Return None if the values cannot be split in this way.
         """
         group_columns = columns.split_into_columns(group, nesting.max_length_for(group))
@@ -1021,7 +1021,7 @@ class Hasher:
     def _split_records(self, records: Column, max_length: int) -> list[Column] | None:
         """Split instances of a plain data class into lists of their attribute names and values.
 
-        Hashing those few lists (*columns*) is quicker than hashing each instance. Return None if
+        Hashing those few lists (columns) is quicker than hashing each instance. Return None if
         the instances must be hashed one by one after all.
         """
         cls: type = type(records[0])

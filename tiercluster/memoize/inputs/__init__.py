@@ -3,7 +3,7 @@
 These terms are used throughout the package:
 
 - A *run* is one execution of the user's function, after a miss. Its `Watch` collects what it uses.
-- A result's *trace* is the list of its inputs and their states. It is stored with the result.
+- A result's trace is the list of its inputs and their states. It is stored with the result.
 - A *path* is absolute, with symbolic links resolved. A *name* is a path as the run spelled it.
 - *Native code*, such as that of Polars, opens files without Python's knowledge. So do other
   processes. Their files can only be inferred from the strings in the call.

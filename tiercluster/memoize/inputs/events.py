@@ -1,7 +1,6 @@
 """Records what Python reports about a running cached function: files, programs and variables.
 
-Each running cached function has a *watch*, which collects those inputs. The *caller* of an access
-says whether the user's code or a library has made it.
+Each running cached function has a *watch*, which collects those inputs.
 
 The audit hook and the wrappers in `patches` call the ``on_...`` functions, in any thread. They must
 call them directly, because these functions find the caller by counting frames.

@@ -3,13 +3,13 @@
 Native code, such as Polars, opens files unseen, so a file that the call merely names may be an
 input, too. To *add* a file is to make the result depend on it.
 
-1. Each file that the run *opens* or looks for.
-2. Each file or folder that its arguments, variables, code or settings files *name*.
+1. Each file that the run opens or looks for.
+2. Each file or folder that its arguments, variables, code or settings files name.
 3. The files that it *lists*.
 4. The files that it *writes*, which must stay as it has left them.
 
 There are two exceptions. A folder whose name has only served to build longer paths is not an input
-itself (`passed_paths`). And if the run has *chosen* some files of a type from a folder, it does not
+itself (`passed_paths`). And if the run has chosen some files of a type from a folder, it does not
 depend on the other files of that type (`file_choices`).
 
 See docs/design/inputs.md#which-files-count.

@@ -1,8 +1,4 @@
-"""Turns the files and variables that a cached function used into its result's stored inputs.
-
-Each input has a *state*, the hash that a hit compares. A *hidden input* is one that no hit could
-check, and prevents storing the result.
-"""
+"""Turns the files and variables that a cached function used into its result's stored inputs."""
 
 from __future__ import annotations
 

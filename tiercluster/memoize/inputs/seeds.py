@@ -141,7 +141,7 @@ def _is_new_and_unseeded(state: State) -> bool:
 def _has_repeating_key(words: Sequence[int]) -> bool:
     """Return whether a fresh state of the Mersenne Twister was made from a seed such as 42.
 
-    To seed the generator, Python repeats the seed until it has 624 words (the *key*), and mixes
+    To seed the generator, Python repeats the seed until it has 624 words (the key), and mixes
     those into the state in two passes. This function undoes both passes to recover the key. A
     program's seed gives few distinct words, whereas the operating system's words all differ.
     """

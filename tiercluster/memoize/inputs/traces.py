@@ -1,4 +1,4 @@
-"""Defines the *trace*, the stored list of the files and variables that a result depends on.
+"""Defines the trace, the stored list of the files and variables that a result depends on.
 
 A trace is stored in its result's envelope, so a read gets both in one round trip. The result is a
 hit only if every input is as the run found it (`input_checks`), as in ccache's direct mode.

@@ -6,7 +6,7 @@
 
 ``arguments`` is a hash of the arguments, in which code and files appear only by name. ``version``
 stands for the function's code and variables, and ``inputs`` is a hash of everything. So the results
-that differ only in code, globals and files form a *group*. The braces put a group into one slot of
+that differ only in code, globals and files form a group. The braces put a group into one slot of
 the cluster, so that one request can delete it.
 
 This module assembles keys. The hashes come from `argument_hashes`, `code_hashes`,
@@ -103,7 +103,7 @@ class DefaultKeys:
         untracked = settings.tracking.untracked
         self.input_checker = InputChecker(settings.checkout, untracked, _no_variables)
 
-        # The same call may have several stored results (*variants*), computed from different files
+        # The same call may have several stored results (variants), computed from different files
         # or environments. Only the first is read, until the function is known to have others.
         self.has_variants = True
         self.searches_all_variants = False

@@ -1,7 +1,7 @@
 """Hashes the settings of libraries, and the user's monkey patches of their classes.
 
 A *patch* is a member that the user has added to a library's class. A *checklist* has the settings
-and patches that can affect a call, and its *guards* are quick checks that it is still current.
+and patches that can affect a call, and its guards are quick checks that it is still current.
 
 No name in a function's code leads to such an input, because a library holds it. An example of a
 patch is a pandas accessor. The docstrings that a library may read are hashed here too. Most calls

@@ -1,6 +1,6 @@
 """Makes results depend on the files behind values that were loaded once and kept in memory.
 
-A *loader* is a function under `functools.cache` (a *helper*), or one that fills a variable on first
+A loader is a function under `functools.cache` (a *helper*), or one that fills a variable on first
 use. Its *history* lists the files that it has read, for the later runs that use its value.
 
 A loader reads its files only once, but each result that is computed with the loaded value depends

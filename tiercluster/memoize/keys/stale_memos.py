@@ -1,7 +1,7 @@
 """Detects that a result may be computed from an outdated value that the program keeps in memory.
 
 Such a value sits in a *memo*: a function under `functools.cache`, or a variable or attribute that
-is loaded on first use. Its *loader* is the code that fills it.
+is loaded on first use. Its loader is the code that fills it.
 
 The outdated value would be stored in the new result, and so outlive the process. So the result is
 not stored. Clearing the memo could break the program, since it may hold a singleton.

@@ -1,4 +1,4 @@
-"""Signs and checks *traces*, the stored lists of the files and variables that results depend on.
+"""Signs and checks traces, the stored lists of the files and variables that results depend on.
 
 A trace tells the reader what to look at, and its writer can see whether the call then hits. So a
 trace is followed freely only if one of the reader's secrets has signed it. Any other may ask only
@@ -419,7 +419,7 @@ class Trust:
             key = encoded_key.removeprefix(self._api.space.prefix)
             return Call(args=(), kwargs={}, key=key)
 
-        # One call may have several results, whose keys differ in the last digit (the *variant*).
+        # One call may have several results, whose keys differ in the last digit (the variant).
         wanted_key = without_variant(encoded_key)
         known_call = self._calls_by_key.get(wanted_key)
         if known_call is not None:

@@ -3,7 +3,7 @@
 The writer could otherwise list any file as an input, and learn about it from whether we then hit.
 So it may list only what our own call refers to.
 
-Each result lists the inputs that it depends on (its *trace*). A writer is untrusted if that trace
+Each result lists the inputs that it depends on (its trace). A writer is untrusted if that trace
 has no trusted signature. See docs/design/inputs.md#trust.
 """
 

@@ -1,4 +1,4 @@
-"""Finds and hashes the user's code and variables that a function refers to: its *reach*.
+"""Finds and hashes the user's code and variables that a function refers to: its reach.
 
 These terms are used throughout the package:
 

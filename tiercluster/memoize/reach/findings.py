@@ -1,4 +1,4 @@
-"""The results of a *walk*, which finds the code and variables for a function's cache key."""
+"""The results of a walk, which finds the code and variables for a function's cache key."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hashes a function's *reach*: all of the user's code and variables that the function refers to.
+"""Hashes a function's reach: all of the user's code and variables that the function refers to.
 
 They are found by following names, without running any code:
 

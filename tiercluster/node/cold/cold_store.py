@@ -1,8 +1,7 @@
 """Opens, reads, writes and probes the cold tier's files: the block log and the ledger.
 
-The *ledger* is the SQLite database of persistent entries, and the *log* has all other entries. A
-clean close writes a *marker* file with the log's index, without which the next process starts with
-an empty log.
+A clean close writes a marker file with the log's index, without which the next process starts
+with an empty log.
 
 Every disk error is returned as a `Failure`. After a clean close, the next open restores everything.
 Without a marker the log starts empty, and only the ledger and the parts are kept. A damaged marker

@@ -296,7 +296,7 @@ def _is_same_or_new_disk(previous: _MountedDisk, store_path: Path) -> bool:
 def _is_real_disk(current: _MountedDisk, previous: _MountedDisk, *, has_values: bool) -> bool:
     """Return whether a disk is behind a mount point, which in a container is not obvious.
 
-    Docker binds the host's /mnt/ssd even if no disk is mounted there. The mount's *source*, which
+    Docker binds the host's /mnt/ssd even if no disk is mounted there. The mount's source, which
     is its path within its file system, tells the cases apart: it is "/" if a disk is mounted at
     /mnt/ssd, and "/mnt/ssd" if that is only a directory on the root file system.
     """

@@ -1,8 +1,6 @@
 """Keeps the ledger, the SQLite database of a node's persistent entries and of its parts.
 
-Each entry is a *row*, and a *part* is a file of a large value. Rows are evicted by *rank*, a pair
-of a *stamp* (0 unless recently written) and a priority. A tag's *token* is the entry that changes
-when the tag is invalidated.
+Rows are evicted by *rank*, a pair of a *stamp* (0 unless recently written) and a priority.
 
 An entry has a narrow row, from which the next process builds its index, and a block with its key
 and value (`common/blocks.py`), which has a checksum. The key also stands in front of the block,

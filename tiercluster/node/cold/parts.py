@@ -1,7 +1,7 @@
 """Reads and writes the files of large values in threads, so that other I/O never waits.
 
-A *part* is one such file, and is moved in *pieces*. Its bytes travel either in the node's command
-and its answer, or over a *channel*: a TCP connection to a client or another node.
+A part is one such file, and is moved in pieces. Its bytes travel either in the node's command
+and its answer, or over a channel: a TCP connection to a client or another node.
 
     one thread           creates, unlinks and lists files, in the order of the commands
     one                  syncs the files that the ledger is to record as durable, and checks sizes

@@ -1,7 +1,7 @@
 """The main loop of the cold process, which carries out a node's commands on the cold tier's disk.
 
-The cold tier consists of a log of compressed blocks, the *ledger* (a database of the persistent
-entries), and *parts* (the files of large values).
+The cold tier consists of a log of compressed blocks, the ledger (a database of the persistent
+entries), and parts (the files of large values).
 
 Commands run one at a time, in order. An I/O error becomes an answer and never ends the process.
 Faults arrive on their own socket, so that injecting or clearing one takes effect at once, ahead of

@@ -1,7 +1,7 @@
 """Defines the interface of a node's background work, and the schedule that runs it in steps.
 
 A shard has one thread. Everything that it does apart from answering requests is a `Job`, which
-advances by a small step at each *tick*. An idle shard ticks a few times a second, and a busy one
+advances by a small step at each tick. An idle shard ticks a few times a second, and a busy one
 every `TICK_S` (`shard/core.py`). The idea is that of Garage's ``util/background/worker.rs``.
 
 To add a job, derive from `Job`, and add one line to `ShardEngine._list_jobs`.

@@ -6,7 +6,6 @@ its command gets an id only when it is sent. Nothing here performs I/O or reads 
 
 Besides the terms of `tiercluster.tiermap` and `tiercluster.node`, the package uses these:
 
-- A *tick* is one run of all periodic checks.
 - ``me`` is this node's own record in the map.
 - A *barrier* is a no-op command. Once a node has applied its own barrier, it has applied everything
   that was committed before. A starting node has *caught up* when its first barrier is done.

@@ -1,6 +1,6 @@
 """Automatically grows a cluster from one Raft voter to three, once it has three machines.
 
-A candidate offers its vote, and is the *learner* while its promotion is under way. The *designated
+A candidate offers its vote, and is the learner while its promotion is under way. The *designated
 third voter* has shown that it could vote, and stands by until there is a second voter.
 
     one voter --C offers, and is ready--> C stands by --B offers, and is ready--> two voters

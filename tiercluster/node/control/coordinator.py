@@ -1,8 +1,5 @@
 """Passes events to the components that decide which tier map commands this node proposes.
 
-The *tier map* is the cluster's agreed record of its nodes. The *shard* is this node's thread that
-serves requests. The node is *caught up* once it knows that its map is current.
-
 The coordinator holds the last applied map, the shard's reports and the state of the consensus. At
 every event and tick it compares the three and returns the actions needed. No action is remembered
 as done: whatever the map does not show is proposed again, so a lost proposal does no harm.

@@ -1,7 +1,7 @@
 """Stops granting leases to members whose pings have stopped, then reports them as unreachable.
 
-Only the *grantors*, a few members that every node pings, do this. A member that half of them report
-is marked DOWN in the tier map. The *shard* is the thread that answers the pings.
+Only the grantors, a few members that every node pings, do this. A member that half of them report
+is marked DOWN in the tier map.
 
 A grantor renews a member's lease in reply to each ping. It stops doing so before it reports the
 member, so that two nodes never serve the same keys.

@@ -1,7 +1,6 @@
 """Works out which cluster a starting node belongs to, and stops a node whose data does not fit.
 
-Each node saves its last *tier map*, the cluster's agreed record of its members, beside its Raft
-log. A *barrier* is an empty command, whose commit shows how far that log reaches.
+Each node saves its last tier map, the cluster's agreed record of its members, beside its Raft log.
 
 A node's data does not fit if its directory was emptied, or restored from an old backup.
 

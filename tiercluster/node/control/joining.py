@@ -1,7 +1,7 @@
 """Decides when this process joins the cluster, and which data on its disk it offers to keep.
 
-Each join makes the process a new *incarnation*. A join *offers* the disk by naming the incarnation
-that wrote it (``saved_incarnation``). After a crash, only the disk's *ledger*, its database of
+Each join makes the process a new incarnation. A join *offers* the disk by naming the incarnation
+that wrote it (``saved_incarnation``). After a crash, only the disk's ledger, its database of
 persistent entries, can be offered.
 
 The process has a unique id, and each join makes it a new incarnation ``process_id#n``:

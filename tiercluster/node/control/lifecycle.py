@@ -1,7 +1,7 @@
 """Ties this process's join and stop together, and exits if the cluster rejects this node.
 
 The cluster rejects a node that an operator has removed. It also rejects a node without which the
-Raft voters were replaced by force (a *recovery*), if another process has taken its id since.
+Raft voters were replaced by force (a recovery), if another process has taken its id since.
 
 `joining.py` decides when the process joins, and `stopping.py` how it stops.
 """

@@ -1,6 +1,6 @@
 """Records in the cluster's event log how many valuable entries this node has lost.
 
-The *shard*, the thread that owns the store, reports the losses as running totals.
+The shard, the thread that owns the store, reports the losses as running totals.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Gets tier maps by subscribing to another member (the upstream), on a node without a Raft worker.
 
-The upstream is *trusted* once it has sent a map of this node's cluster. A *barrier* is an empty
-command, whose result tells this node that its map is current.
+The upstream is *trusted* once it has sent a map of this node's cluster.
 
 A subscriber delivers the same events as a Raft worker (Applied, LeaderStatus, BarrierDone), and
 forwards proposals and barriers to the upstream. It keeps only an upstream of its own cluster that

@@ -1,8 +1,7 @@
 """Tracks whether this node has a Raft quorum, and whether it must get its tier maps from a peer.
 
-The *tier map* is the cluster's agreed record of its nodes. The node *subscribes* to a peer's maps
-while its own Raft worker cannot keep up. A *recovery* is an operator's replacement of lost voters
-by force.
+The node *subscribes* to a peer's maps while its own Raft worker cannot keep up. A *recovery* is an
+operator's replacement of lost voters by force.
 
     its own Raft worker --no log, left behind, lost split brain--> a subscription to a peer
              ^---------------it takes part again------------------------+
@@ -568,7 +567,7 @@ class NextVoters:
     """Tells the map whether this node is ready to vote, while a change of the voters is pending.
 
     The change waits for that, because voters that cannot form a quorum could never undo it. The
-    *learner*, the member that is to gain a vote, is ready once its Raft links reach a majority of
+    learner, the member that is to gain a vote, is ready once its Raft links reach a majority of
     the next voters. A current voter is ready if its own Raft worker has a quorum: its disk has just
     stored the change. Voters answer after the learner, so that their proof is fresh.
 

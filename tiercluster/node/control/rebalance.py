@@ -1,6 +1,6 @@
 """Decides when keys may move to their new owners, which must have copied the entries first.
 
-A member is *fully synced* once it has all entries of the slots that it stores. A stopping or
+A member is fully synced once it has all entries of the slots that it stores. A stopping or
 drained member *hands over* its keys when the others are.
 
     old_ring in the map --all serving and new members are fully synced--> Rebalanced

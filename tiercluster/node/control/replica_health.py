@@ -1,8 +1,7 @@
 """Tells the cluster when this node has copied its entries, or when a replica fails or recovers.
 
-A joining node *backfills*: it copies its entries from other nodes, and serves once it is *fully
-synced*. A replica is *out of sync* while its owner cannot reach it. The *shard* is the thread that
-owns the entries, and reports on both.
+A joining node backfills: it copies its entries from other nodes, and serves once it is fully
+synced.
 
 A backfilling node proposes `NodeBackfilled`, and so begins to serve, once it has copies of all keys
 that it will own. An owner proposes `ReplicaOutOfSync` for a replica that does not confirm its

@@ -1,8 +1,8 @@
 """Decides when a stopped cluster serves again, and detects stops that the tier map did not record.
 
 After a crash, the map still shows members as running. Declaring them dead would discard their
-disks, so a starting node first listens for their pings. Members ping mainly the *grantors*, which
-give out the leases to serve. Each join of a process is an *incarnation*.
+disks, so a starting node first listens for their pings. Members ping mainly the grantors, which
+give out the leases to serve.
 
     stopped --all awaited members are back, or `start_wait_s` is over--> ResumeCluster
 

@@ -1,6 +1,6 @@
 """Checks, before a node joins, that the disks have room for the share of keys (weight) it asks for.
 
-A machine runs one or more members (*shards*), which divide its weight among them. Its *current
+A machine runs one or more members (shards), which divide its weight among them. Its *current
 weight* is the one in the map, and is 0 for a new machine.
 
     DUE --the machine has this weight already, or no other has a working disk--> PASSED

@@ -1,8 +1,7 @@
 """Takes this node through a clean stop: hands its keys over or saves them, and then exits.
 
 If the rest of the cluster keeps running, the node waits until others have copied its entries (the
-*handover*). If the whole cluster stops, it saves them to its disk. The *shard* is the thread that
-serves requests and owns the entries.
+handover). If the whole cluster stops, it saves them to its disk.
 
 A clean stop is announced with NodeStopping, and then goes one of two ways:
 

@@ -1,9 +1,5 @@
 """Decides when to test (probe) a failed storage tier, and when the tier may return to service.
 
-A *probe* is a test of the tier, and the *hold-down* is the pause before the probes begin. A tier
-that keeps failing again (*relapses*) is *latched*: it stays out until an operator restores it. A
-*suspect* tier has failed, but the map has refused to mark it DOWN.
-
     IN_USE --out, by the map or by the breaker--> HELD_DOWN --hold-down over--> PROBING
     PROBING --probe failed--> HELD_DOWN (a relapse if one had succeeded before)
     PROBING --its breaker trips--> HELD_DOWN

@@ -1,7 +1,7 @@
 """Tells the cluster, through the tier map, when this node's storage tiers fail and recover.
 
-A tier *trips* when its circuit breaker opens after too many failures. It is then *probed* (tested)
-until it works again. A *suspect* tier has failed, but the map has refused to mark it DOWN.
+A tier trips when its circuit breaker opens after too many failures. It is then *probed* (tested)
+until it works again.
 
 Every tick compares the tiers with the map, and proposes each difference again until the map shows
 it.

@@ -1,6 +1,6 @@
 """Tracks which storage tiers are usable, from the cluster's tier map and local circuit breakers.
 
-A tier *trips* when its breaker opens after too many failures. Its *generation* in the map rises
+A tier trips when its breaker opens after too many failures. Its generation in the map rises
 whenever its entries are invalidated.
 
 Only the map puts a tier into service; a breaker, an ended drain or a missing store takes it out.

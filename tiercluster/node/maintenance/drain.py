@@ -2,7 +2,7 @@
 
 Entries of the hot and warm tiers, in memory, move down to the cold tier, on disk (an *evacuation*).
 Those of the cold tier survive only as copies on other members. Entries that are given up are
-reported as *left behind*.
+reported as left behind.
 
     DRAINING in the map --> moving --> waiting for other copies --> closing --> closed, DrainDone
 

@@ -1,6 +1,6 @@
 """Saves, at a clean stop, the changes that have not reached the ledger of persistent entries.
 
-The *ledger* is a database on the disk, in which each entry is a *row*. It misses changes while that
+The ledger is a database on the disk, in which each entry is a row. It misses changes while that
 disk is failing.
 
 The changes are saved beside Raft's log, with a new header and the ledger's index. A ledger and its

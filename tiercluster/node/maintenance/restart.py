@@ -1,7 +1,7 @@
 """Decides which entries a starting node reuses, of those that a stop or a crash left on its disk.
 
-A clean stop leaves a *marker* and an *index* of all entries. A crash leaves only the *ledger*, the
-database whose *rows* are the persistent entries. Either way, a *snapshot* says which slots the
+A clean stop leaves a marker and an index of all entries. A crash leaves only the ledger, the
+database whose rows are the persistent entries. Either way, a *snapshot* says which slots the
 previous process stored, and under which tier map.
 
     OPENING --> SAVED, CRASHED or NO_INDEX --this process is in a running map--> DECIDED
@@ -22,7 +22,7 @@ blocks, and is adopted in the same way. It is valid only for the slots that the 
 writes may have reached only that ledger, or only a replica, so one of them must give way: the
 ledger if a replica has kept all its entries (`Member.intact_version`), and otherwise the replicas.
 
-Where a disk is not valid, the rows of its ledger are *suspended*. Those whose keys have not changed
+Where a disk is not valid, the rows of its ledger are suspended. Those whose keys have not changed
 are restored later, if the slot's owner is missing entries (`replication/peering.py`). That is how
 the ledgers of replicas make up for an owner's disk that has not survived the crash.
 

@@ -1,8 +1,8 @@
 """Encodes and decodes the index of the entries on disk, so that a restarted node can reuse them.
 
-Ordinary entries are packed into blocks, which form the *log*, and are indexed by arrays called
-*leaves*. Persistent entries are *rows* in the *ledger*, a database. Large values are files, called
-*parts*. A *tombstone* records a prefix delete.
+Ordinary entries are packed into blocks, which form the log, and are indexed by arrays called
+leaves. Persistent entries are rows in the ledger, a database. Large values are files, called
+parts. A tombstone records a prefix delete.
 
     with each commit of the ledger:  header
     at a clean stop:                 header | unreplicated changes | the log's table | columns

@@ -1,8 +1,8 @@
 """Saves a stopping node's entries on its disk, for the next process to reuse (`restart.py`).
 
-A clean stop writes an *index* of the entries, and a *marker* that tells it from a crash. Persistent
-entries are already in the *ledger*, a database on that disk. Changes that the ledger has not
-received are saved elsewhere, as *missed changes*.
+A clean stop writes an index of the entries, and a marker that tells it from a crash. Persistent
+entries are already in the ledger, a database on that disk. Changes that the ledger has not
+received are saved elsewhere, as missed changes.
 
 sweeping --> moving --all moved, or the grace is over--> flushing --> closing --> over
 """

@@ -1,8 +1,7 @@
 """The state machine of the shard (the thread that serves requests), which dispatches each event.
 
-The shard is the thread that serves a node's requests. A *turn* is one iteration of its event loop,
-and a *tick* is one run of its periodic work. A node may serve only while it holds a *lease*, which
-its peers renew through heartbeats.
+The shard is the thread that serves a node's requests. A node may serve only while it holds a
+lease, which its peers renew through heartbeats.
 
 It takes one event at a time, such as a request or a timer, and returns the messages to send:
 ``step(event, now) -> effects``.

@@ -1,8 +1,5 @@
 """Connects the components that store and replicate a node's entries, and runs their jobs.
 
-The *cold process* does the node's disk I/O. A *backfill* copies the entries of *incomplete* slots
-from other nodes, and a *part* is a file of a large value.
-
 The components are created here, and given their collaborators.
 
     verbs --> lookup, walk --> block reads --> cold queue --> the cold process

@@ -1,6 +1,6 @@
 """Applies a new tier map to all components of a shard, as one ordered list of steps.
 
-The tier map lists the cluster's nodes, and so decides which slots each stores. An *incarnation* is
+The tier map lists the cluster's nodes, and so decides which slots each stores. An incarnation is
 one period of a node's membership: the node gets a new one each time that it joins.
 
 Each step takes the same `MapChange`, and updates one component or a few related ones. No request is

@@ -1,6 +1,6 @@
 """Makes large writes wait in their clients until this node has memory for them.
 
-A client first asks for *room*, and sends its value only after the answer PROCEED.
+A client first asks for room, and sends its value only after the answer PROCEED.
 
 ZeroMQ receives whatever is sent to it, so a node cannot slow a writer down by not reading. A node
 with a memory limit therefore has its clients ask first, like HTTP's "Expect: 100-continue":

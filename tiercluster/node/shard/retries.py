@@ -1,6 +1,6 @@
 """Finds out whether a write was applied already, so that its retry is not applied again.
 
-A node's *epoch* rises whenever it may have missed writes.
+A node's epoch rises whenever it may have missed writes.
 
 A retry at the same node has the same id, and gets the answer that `RequestDedup` has saved. A retry
 after a change of owner has a new id, and names the earlier request as its ``prior``. The earlier

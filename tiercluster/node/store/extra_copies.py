@@ -1,7 +1,6 @@
 """Frees a full disk by evicting extra copies, which this node stores only for an absent node.
 
-They are *rows* (persistent entries) and *parts* (files of large values). A value's *band* is the
-compute time that it saves per byte, on a logarithmic scale.
+They are rows (persistent entries) and parts (files of large values).
 
 A copy is *extra* if this node has it in place of a node or a disk that is away, while one of the
 slot's usual holders has it too (`SecondCopies.extra_slots`). Such copies only borrow space:
@@ -79,9 +78,8 @@ class ExtraCopies:
     def _make_bytes_to_free_function(self, needed_bytes: int) -> Callable[[int], int]:
         """Return a function that tells how many bytes of extra copies to evict, given their band.
 
-        A value's *band* grows with the computing time that it saves per byte. The goal is room for
-        ``needed_bytes``, plus a safety margin. Copies in a higher band need to free less, because
-        they may stay at the expense of less valuable data.
+        The goal is room for ``needed_bytes``, plus a safety margin. Copies in a higher band need to
+        free less, because they may stay at the expense of less valuable data.
         """
         budget = self._store.budget
         ledger = self._store.ledger_index
@@ -101,7 +99,7 @@ class ExtraCopies:
     def _remove_extra_parts(self, needed_bytes: int) -> None:
         """Remove extra copies of large values' files, until there is room for ``needed_bytes``.
 
-        The more valuable a file is (the higher its *band*), the later it is removed.
+        The more valuable a file is (the higher its band), the later it is removed.
         """
         table = self._store.parts
         bytes_to_free = self._make_bytes_to_free_function(needed_bytes)
@@ -140,7 +138,7 @@ class ExtraCopies:
         """Choose extra copies of persistent entries (rows) to evict, to free ``needed_bytes``.
 
         The disk evicts them with its next commit. The more valuable a row is (the higher its
-        *band*), the later it is chosen.
+        band), the later it is chosen.
         """
         ledger = self._store.ledger_index
         bytes_to_free = self._make_bytes_to_free_function(needed_bytes)

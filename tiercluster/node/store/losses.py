@@ -1,6 +1,6 @@
 """Finds out whether lost rows (persistent entries) and parts (files) survive on another node.
 
-A *row* is a persistent entry, and a *part* is a file of a large value. Both are only *unreachable*,
+A row is a persistent entry, and a part is a file of a large value. Both are only *unreachable*,
 not lost, while a node that may have them is away.
 
     an unreadable row              --a backfill of its slot has not brought it back--> lost

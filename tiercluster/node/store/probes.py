@@ -146,7 +146,7 @@ class Probes:
     def _forget_lost_data(self, is_empty: bool, has_ledger: bool) -> bool:
         """Forget the data that a probe has found missing, because the disk was replaced or wiped.
 
-        The disk has a *ledger* of the persistent entries, and a *log* of all others.
+        The disk has a ledger of the persistent entries, and a log of all others.
 
         Args:
             is_empty: The probe found no blocks in the log.

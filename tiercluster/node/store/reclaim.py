@@ -2,7 +2,7 @@
 
 The work is done in numbered *rounds*, which all clients share.
 
-Normally a node frees space slowly, or only when it needs the room. A *round* does all of it at
+Normally a node frees space slowly, or only when it needs the room. A round does all of it at
 once:
 
     prefix deletes are purged --> dead large values are unlinked --> the log is compacted

@@ -1,6 +1,6 @@
 """Scrubs the disk to find damaged parts (files of large values) and rows (persistent entries).
 
-A *part* is a file of a large value, and the ledger has a *row* for each persistent entry. A *pass*
+A part is a file of a large value, and the ledger has a row for each persistent entry. A *pass*
 checks all of them once. After damage was found, the scrub *hurries*: it skips its usual pauses.
 
 As in Ceph there are two kinds of scrub, and each goes over the whole disk in *passes*:

@@ -1,7 +1,6 @@
 """Decides which values a full disk may evict in order to store a copy from another node.
 
-A slot's *holders* are the nodes that store it, which the hash ring chooses. A node is *backfilling*
-while it fetches the entries of its slots, after it has joined or returned.
+A node is *backfilling* while it fetches the entries of its slots, after it has joined or returned.
 
 If a second copy could evict a value of equal worth, the loss of one node would turn into a loss of
 values. So what a copy may evict depends on why it is made:
@@ -102,7 +101,7 @@ class SecondCopies:
         """Return the slots that this node would store only in place of an unavailable node.
 
         For example, a slot is usually stored on A and B. While A is down, this node stands in for
-        it. Its copies are *extra* as long as B can be relied on to keep the values.
+        it. Its copies are extra as long as B can be relied on to keep the values.
         """
         tier_map = self._view.map
         me = self._view.me

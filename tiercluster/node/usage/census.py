@@ -1,7 +1,7 @@
 """Counts this node's entries and bytes by namespace, in small steps, for the usage report.
 
 The indexes of the entries outside the hot tier have only hashes of keys and approximate sizes. They
-are sorted by hash, and divided into *leaves*. `Requested` says what a waiting caller needs
+are sorted by hash, and divided into leaves. `Requested` says what a waiting caller needs
 from a count.
 
 - In the hot tier, it looks at every key.

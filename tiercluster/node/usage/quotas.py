@@ -1,15 +1,15 @@
-"""Enforces namespace quotas in *rounds*, each of which measures a namespace and evicts its excess.
+"""Enforces namespace quotas in rounds, each of which measures a namespace and evicts its excess.
 
 Each node enforces its own share of a quota, in small steps. A namespace is *charged* for its
 entries in four *areas*: the hot tier, compressed blocks, the ledger, and the internal namespaces
 that all users share.
 
-In each area, the entries of the lowest *rank* go first.
+In each area, the entries of the lowest rank go first.
 
     writes add up --> a round: count --above the share--> evict large values, and then entries
                                 '--a sample of the ranks--> the rank up to which entries go
 
-The oldest entries go first, but the most valuable persistent ones are *protected*, in up to four
+The oldest entries go first, but the most valuable persistent ones are protected, in up to four
 fifths of the room. They are chosen by worth per age (A. Blankstein, S. Sen, M. Freedman: Hyperbolic
 Caching. USENIX ATC 2017), which needs no state beside the ledger's.
 

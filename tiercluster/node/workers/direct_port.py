@@ -1,7 +1,6 @@
 """The direct port, on which our own clients send requests over TCP instead of through ZeroMQ.
 
-With security keys, a connection uses TLS, and authenticates with an access *token* at its start. A
-*turn* is one iteration of the node's event loop.
+With security keys, a connection uses TLS, and authenticates with an access *token* at its start.
 
 A request costs half as much here, because no other thread is involved. Clients that cannot reach
 the port fall back to ZeroMQ. With keys it has TLS, and trust comes from the client port:
@@ -371,7 +370,7 @@ class DirectPort:
     def _route_new_connection(self, client: TcpClient) -> bool:
         """Peek at a new connection's first bytes, and return whether to read requests from it.
 
-        Clients also use this port for *channels*: extra connections that carry the bytes of large
+        Clients also use this port for channels: extra connections that carry the bytes of large
         values. A channel begins with the number of its ticket, and is handed to `on_channel`.
         """
         assert self.on_channel is not None

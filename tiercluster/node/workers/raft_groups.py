@@ -1,7 +1,6 @@
 """Starts and stops this node's Raft threads as it gains or loses a vote, or the voters change.
 
-Each set of voters is a *group*, with its own Raft log. A *learner* is a node that is about to get a
-vote, and first tests its disk and its connections.
+Each set of voters is a group, with its own Raft log.
 """
 
 from __future__ import annotations
@@ -180,7 +179,7 @@ class RaftWorkers:
     def use_map(self, tier_map: TierMap) -> None:
         """Give the Raft worker the voters' addresses, and prepare for a voter that is to be added.
 
-        A node that is about to become a voter is called a *learner*. It first tests its connections
+        A node that is about to become a voter is called a learner. It first tests its connections
         to the current voters, so those must let it connect.
         """
         has_same_voters = tier_map.voters_since == self._role.group

@@ -1,4 +1,4 @@
-"""Tests the disk and network of a node that is about to become a Raft voter (a *learner*).
+"""Tests the disk and network of a node that is about to become a Raft voter (a learner).
 
 The test runs before any quorum depends on the node. The learner writes to its disk, opens its Raft
 port, and greets the voters. Each voter answers at the address that the tier map has for the

@@ -1,7 +1,6 @@
 """Handles the tier map commands about disks: which count as copies, and which are outdated.
 
-An *excluded* disk has failed or is drained, so other members store its data. The *ledger* is a
-member's database of persistent entries.
+An *excluded* disk has failed or is drained, so other members store its data.
 
 See docs/design/failover.md#dead-disks and docs/design/persistence.md#the-ledger.
 """

@@ -1,8 +1,5 @@
 """Applies one committed command to the tier map, the replicated record of the cluster's nodes.
 
-Keys are hashed into *slots*. The hash *ring* gives each slot an owner and replicas, which together
-are its *holders*.
-
 Each version notes how slots may have moved (`_record_slot_movements`). A replica that is marked out
 of sync loses slots too, but `Member.out_of_sync_version` records that separately.
 """

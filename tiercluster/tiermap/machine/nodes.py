@@ -1,9 +1,9 @@
 """Handles the tier map commands for nodes that join the cluster, stop, or are removed.
 
-Each join gives the node a new *incarnation* id. A member's ``saved_incarnation`` names the one that
+Each join gives the node a new incarnation id. A member's ``saved_incarnation`` names the one that
 wrote its disk, and is empty unless that disk is still valid.
 
-A node may run several members, its *shards*. The first has the node's id, such as n1. Additional
+A node may run several members, its shards. The first has the node's id, such as n1. Additional
 shards have a number after it, such as n1.3.
 
 `MemberState` describes each state. The usual path runs along the top:

@@ -1,8 +1,7 @@
 """Handles the tier map commands about replicas, and about planned moves of keys between members.
 
-A replica is *out of sync* while its owner cannot reach it, and *catching up* while it copies the
-writes that it missed. A new member *backfills*: it copies its entries before it serves. During a
-rebalance, ``old_ring`` keeps the keys with their old owners.
+A new member backfills: it copies its entries before it serves. During a rebalance, ``old_ring``
+keeps the keys with their old owners.
 
 A planned move copies the entries first, even with ``replicas = 1``.
 

@@ -1,8 +1,4 @@
-"""Marks a member DOWN once half of the grantors (the nodes that monitor all others) report it.
-
-The *grantors* are the few nodes that give every node its lease to serve. A member gets a new
-*incarnation* id at each join.
-"""
+"""Marks a member DOWN once half of the grantors (the nodes that monitor all others) report it."""
 
 from __future__ import annotations
 

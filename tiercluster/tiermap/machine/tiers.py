@@ -1,7 +1,6 @@
 """Handles the tier map commands for storage tiers that fail, recover, are drained, or are restored.
 
-Raising a tier's *generation* invalidates its entries. A command that concerns several members names
-the further ones in ``along``.
+A command that concerns several members names the further ones in ``along``.
 
 `tiermap/types.py` has the two state diagrams.
 """

@@ -1,7 +1,7 @@
 """Handles the tier map commands that change which members vote in Raft.
 
-The *autopilot* promotes members by itself until there are three voters. A member's ``raft`` address
-is empty unless it votes, and the *learner* is the member that is about to get a vote.
+The autopilot promotes members by itself until there are three voters. A member's ``raft`` address
+is empty unless it votes, and the learner is the member that is about to get a vote.
 
     none --ChangeVoters--> waiting --VoterReady of a majority of the resulting voters--> changed
       ^-----------------------+ ChangeVoters back, or RemoveNode of a member that it needs

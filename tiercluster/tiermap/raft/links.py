@@ -1,6 +1,6 @@
 """Keeps a link to each other Raft voter, by exchanging hellos (handshakes and keep-alives).
 
-Each side has a *session* number, which rises when it restarts. A hello gives the sender's session,
+Each side has a session number, which rises when it restarts. A hello gives the sender's session,
 and *echoes* the receiver's. The link is up once each side has seen its own number echoed.
 
 A hello names the member that it is meant for, and any other member ignores it: addresses change

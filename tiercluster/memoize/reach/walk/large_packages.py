@@ -1,8 +1,8 @@
 """Adds to a cache key the user's packages that are too large to analyze function by function.
 
 Such a package is hashed by its source files, and by cheap `summaries` of the variables that the
-code can get to. A *summary* is a quick and rough hash of one global. The code of such a package is
-not analyzed, so we know only which globals it *mentions*: those whose names occur in it.
+code can get to. The code of such a package is not analyzed, so we know only which globals it
+*mentions*: those whose names occur in it.
 """
 
 from __future__ import annotations

@@ -297,8 +297,6 @@ class ReferenceResolver:
     def add_use(self, variable: VariableRef, use: Use) -> str | None:
         """Add to the cache key what one use of a global or closure variable reads.
 
-        A *use* is one place in the code, such as ``config.rate`` or ``calls.append(x)``.
-
         Returns:
             The variable's label in the key, or None if the use only writes to the variable.
         """

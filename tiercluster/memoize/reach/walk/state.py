@@ -1,4 +1,4 @@
-"""The shared state of a *walk*, which finds the code and variables for a function's cache key."""
+"""The shared state of a walk, which finds the code and variables for a function's cache key."""
 
 from __future__ import annotations
 

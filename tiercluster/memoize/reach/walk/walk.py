@@ -1,4 +1,4 @@
-"""The main loop of the *walk*, which finds the code and variables for a function's cache key."""
+"""The main loop of the walk, which finds the code and variables for a function's cache key."""
 
 from __future__ import annotations
 

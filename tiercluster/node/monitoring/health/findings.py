@@ -1005,7 +1005,7 @@ def _check_replicas(view: View, member: Member) -> Iterator[Finding]:
 def _check_unfinished_copying(view: View, member: Member) -> Iterator[Finding]:
     """Report what a member still has to copy or check before it has all its replicas.
 
-    Only the first unfinished job is reported. A *backfill* copies the existing entries of whole
+    Only the first unfinished job is reported. A backfill copies the existing entries of whole
     slots to the member, and comes with its own description.
     """
     node = member.id

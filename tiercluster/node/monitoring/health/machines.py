@@ -1,6 +1,6 @@
 """Groups a cluster's members by machine, for display and operators' commands.
 
-A node that runs with several *shards* has one member for each, and is named after the first.
+A node that runs with several shards has one member for each, and is named after the first.
 
 See docs/design/placement.md#shards-and-machines.
 """

@@ -1,6 +1,6 @@
 """Decides which node may serve a slot, and until when. Pure.
 
-A node may answer requests only while it holds a *lease*. It pings the *grantors*, and each answer
+A node may answer requests only while it holds a lease. It pings the grantors, and each answer
 (a *pong*) may carry a *grant*, which lasts a fraction of a second. The lease needs grants from a
 majority of the grantors, so a node that is cut off soon stops serving.
 

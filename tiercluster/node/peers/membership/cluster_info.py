@@ -1,6 +1,6 @@
 """Exchanges descriptions of the cluster with other nodes, to detect foreign or forked clusters.
 
-A cluster can fork after an operator has replaced lost Raft voters by force (a *recovery*), because
+A cluster can fork after an operator has replaced lost Raft voters by force (a recovery), because
 the old voters may come back and continue their own history of the tier map.
 
 `control/identity.py` and `control/quorum.py` decide what follows from them.

@@ -1,7 +1,7 @@
 """Tracks the leases that this node grants, to confirm to new owners that old ones have stopped.
 
-A node may serve only while it has leases from most *grantors*, a few nodes that monitor all others.
-After keys have moved, a grantor *confirms* the new tier map once no previous owner can still be
+A node may serve only while it has leases from most grantors, a few nodes that monitor all others.
+After keys have moved, a grantor confirms the new tier map once no previous owner can still be
 using its lease.
 
     confirms --a new ring, other grantors, or a new incarnation of this node--> awaits

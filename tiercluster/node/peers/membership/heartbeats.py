@@ -1,7 +1,6 @@
 """Sends and answers the pings that show which members are alive, and renew their leases to serve.
 
-The *grantors* are the few members that monitor all others, and grant a lease in each answer
-(*pong*). A node is *fully synced* if it has all entries of the slots that it stores.
+The grantors are the few members that monitor all others, and grant a lease in each answer (pong).
 
     A --Ping(its map, its clock)--> B       if B is a grantor, its failure detector hears A
     A <--Pong(its map, a grant)---- B       A's serving lease grows, and A has contact with B

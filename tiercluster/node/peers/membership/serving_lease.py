@@ -1,6 +1,6 @@
 """Tracks this node's lease to answer requests, which a few nodes (the grantors) keep renewing.
 
-The *grantors* are the few nodes that monitor all others. Each answers a ping with a *grant*, its
+The grantors are the few nodes that monitor all others. Each answers a ping with a grant, its
 permission to serve for a few more seconds.
 
     HELD --no grants for lease_s--> WAITING --silence for quorum_grace_s--> MINORITY

@@ -1,7 +1,7 @@
 """Tracks which slots this node owns, and serves a gained one once its old owner has stopped.
 
-The *grantors* give each node its lease to serve, so they can *confirm* that a slot's previous owner
-has stopped. The wait for that is the *handoff*. A node gets a new *incarnation* id at each join.
+The grantors give each node its lease to serve, so they can confirm that a slot's previous owner has
+stopped. The wait for that is the *handoff*.
 
     NOT_MINE --ASSIGNED--> HANDOFF --CONFIRMED--> SERVED
        ^                    |                      |

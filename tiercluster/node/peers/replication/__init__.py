@@ -10,13 +10,13 @@ as its *uncommitted suffix*, and a new owner resends them. A change that the new
 a *divergent write* (`uncommitted_suffix`).
 
 **Gaps.** A node that may have missed writes of a slot hides the slot's entries, by raising its
-*minimum epoch* (`replica_state`). The hidden entries on disk are *unchecked* until the owner says
-that they are current (`check`). The slot is *incomplete* until a *backfill* has copied what is
+*minimum epoch* (`replica_state`). The hidden entries on disk are unchecked until the owner says
+that they are current (`check`). The slot is incomplete until a backfill has copied what is
 missing (`backfill_requests`, `backfill`). Losses are numbered, and a backfill repairs only those up
 to the *loss number* with which it was requested.
 
 **Absences.** While a holder is away, the others keep a *change log* of the keys that change. The
-absent holder's rows are *suspended*, and those that the log does not name are *restored* when it
+absent holder's rows are suspended, and those that the log does not name are *restored* when it
 returns (`peering`, `guest_slots`).
 
 **Full disks.** Holders evict and decline rows separately, so they *offer* each other the valuable

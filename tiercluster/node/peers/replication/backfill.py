@@ -1,7 +1,7 @@
 """Runs backfills, which copy a slot's existing entries to a node that is missing them.
 
-The slot's owner runs each job, for a replica or for itself (_THIS_NODE). It lists the keys a *page*
-at a time, and then copies their values. A *position* is a key's rank in an order that all nodes
+The slot's owner runs each job, for a replica or for itself (_THIS_NODE). It lists the keys a page
+at a time, and then copies their values. A position is a key's rank in an order that all nodes
 share: its slot, followed by its hash.
 
 An owner sends entries to a replica, or fetches its own from the replicas.

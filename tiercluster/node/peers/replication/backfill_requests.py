@@ -1,7 +1,7 @@
-"""Asks each slot's owner to copy the entries that this replica is missing, in a *backfill*.
+"""Asks each slot's owner to copy the entries that this replica is missing, in a backfill.
 
-A slot with missing entries is *incomplete*. The request is repeated until the slot is complete. It
-is postponed where this node only replaces a restarting member (`temporary_replicas`).
+The request is repeated until the slot is complete. It is postponed where this node only replaces a
+restarting member (`temporary_replicas`).
 
 The owner sends the entries (`backfill`) in its stream of changes, which the `receiver` applies.
 """

@@ -1,7 +1,7 @@
 """Delays an owner's answers to clients, with barriers, until a replica has caught up.
 
 A barrier lasts until the replica has received a log of changed keys, or has committed a change to
-its *ledger*, the database in which each persistent entry is a *row*.
+its ledger, the database in which each persistent entry is a row.
 
 A response about a key waits in two cases. A replica may not have received the log of changed keys
 that lists this key (`peering`). Or a replica's ledger may still have the key's value from before a

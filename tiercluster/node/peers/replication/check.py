@@ -1,7 +1,7 @@
 """Compares a replica's disk with its owner's, so that a backfill skips the entries that match.
 
-The two compare their entries' versions, one *page* at a time. A page lies between two *positions*,
-each a slot and a key hash. A *backfill* copies the entries that a replica is missing.
+The two compare their entries' versions, one page at a time. A page lies between two positions, each
+a slot and a key hash.
 
 `positions` encodes the limits of a page.
 

@@ -1,8 +1,8 @@
 """Lets a returning node pass on its values, by joining slots that have moved as a guest replica.
 
-As a *guest*, it is an extra replica until the slot's regular owner and replicas (its *holders*)
-have fetched the values. Its persistent entries (*rows*) are *suspended*, that is hidden, until a
-log of the changed keys shows which of them can be *restored*.
+As a *guest*, it is an extra replica until the slot's regular owner and replicas (its holders)
+have fetched the values. Its persistent entries (rows) are suspended, that is hidden, until a
+log of the changed keys shows which of them can be restored.
 
 While a node is away, its slots move to other nodes, which may not get all its persistent values.
 

@@ -1,8 +1,8 @@
 """Decides which copies of other nodes' entries this node stores when its disk is nearly full.
 
-A *row* is a persistent entry in the *ledger*, the node's database. An entry's *worth* packs its
-size, its hit count and the computing time that it saves into one integer, which is 0 for a missing
-row. A slot is *partly stored* here if some of its entries did not fit.
+An entry's worth packs its size, its hit count and the computing time that it saves into one
+integer, which is 0 for a missing row. A slot is *partly stored* here if some of its entries did not
+fit.
 
 `store/second_copies.py` says what may be evicted for a copy.
 

@@ -1,8 +1,7 @@
 """Offers this node's valuable persistent entries (rows) to the peers that may lack a copy.
 
-A *row* is a persistent entry on disk, and its *worth* is the computing time that it saves per byte
-(0 once the row is gone). A *pass* offers each such row once. It is a generator (`Steps`), which
-yields whenever it has to wait for a later tick or for a reply.
+A *pass* offers each such row once. It is a generator (`Steps`), which yields whenever it has to
+wait for a later tick or for a reply.
 
 This is the sending side of the copies that `reconciler.py` describes. A pure core.
 """

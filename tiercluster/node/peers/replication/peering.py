@@ -1,8 +1,8 @@
 """Logs the keys that change while a node is away, so that it can reuse its other entries (rows).
 
-A *row* is a persistent entry on disk. A node *suspends* (hides) its rows while it may miss writes,
-and later *restores* those that the slot's log does not name. A slot's log begins a new *interval*
-whenever the slot changes its owner or loses a replica.
+A node *suspends* (hides) its rows while it may miss writes, and later *restores* those that the
+slot's log does not name. A slot's log begins a new *interval* whenever the slot changes its owner
+or loses a replica.
 
 This exchange is called *peering*.
 

@@ -1,9 +1,5 @@
 """Keeps this node's replicas equal to their owners, by applying each owner's stream of changes.
 
-A *backfill* copies the entries of an *incomplete* slot from its owner. Entries from before an
-absence are *unchecked*, and hidden, until the owner says that they are current. The *ledger* is the
-node's database of persistent entries.
-
 An owner's messages are applied in order, each once (`sender`), and only if both nodes' maps agree
 on the holders. The changes are stored like this node's own entries, but clients cannot read them
 until this node owns the slot.

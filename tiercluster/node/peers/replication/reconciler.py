@@ -1,8 +1,7 @@
 """Keeps the nodes that hold a slot in step on which persistent entries (rows) they keep or evict.
 
-The *holders* are the slot's owner and replicas, and a *row* is a persistent entry on disk. A row's
-*worth* packs its size, its hit count and the computing time that it saves into one integer. Its
-*band* is a logarithmic grade of that worth.
+A row's worth packs its size, its hit count and the computing time that it saves into one integer.
+Its band is a logarithmic grade of that worth.
 
 - **Reads.** Only the owner sees them, so it tells the replicas.
 - **Evictions.** The replicas follow those of the owner, through the stream. A replica, or an owner

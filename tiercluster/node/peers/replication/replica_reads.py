@@ -1,8 +1,5 @@
 """Lets an owner that is missing entries read them, and lists of keys, from the slot's replicas.
 
-A *backfill* copies all such entries in the background. A *divergent write* is a previous owner's
-write that reached a replica, but not the current owner.
-
 A replica has every acknowledged change of a key, deletes included. So its answer is the newest
 value, unless a change was on its way when the owner asked, or has been made since. The sender
 removes such a key from the answers (`ReplicationSender.watch`), and the owner asks again.

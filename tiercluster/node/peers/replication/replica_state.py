@@ -1,14 +1,13 @@
 """Tracks which slots this node holds, as owner or replica, and hides entries that may be stale.
 
-A slot's *holders* are its owner and replicas. Each entry carries the *epoch* in which it was
-stored, so raising a slot's minimum epoch hides all its older entries. A slot is *incomplete* until
-a *backfill* has copied its missing entries here.
+Each entry carries the *epoch* in which it was stored, so raising a slot's minimum epoch hides all
+its older entries.
 
 An owner answers a write only when all replicas have it. So a node that has kept a slot without a
 gap has no entry older than the newest acknowledged write, and may serve its entries as soon as it
-becomes the owner. Entries from before a gap may be stale. The process counts its gaps in *epochs*:
+becomes the owner. Entries from before a gap may be stale. The process counts its gaps in epochs:
 each entry carries the epoch in which it was stored, and is invisible if that is below its slot's
-*minimum epoch*. This is the last rule in docs/internals/protocol.md, and keeps invariant I3.
+minimum epoch. This is the last rule in docs/internals/protocol.md, and keeps invariant I3.
 
 This node's copy of each slot is in one `CopyState`. `TRANSITIONS` has every change; the main ones:
 

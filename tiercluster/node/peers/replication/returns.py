@@ -1,6 +1,6 @@
 """Tells other nodes when entries that a backfill had to skip, as unreadable, can be fetched again.
 
-A *backfill* copies a slot's entries to a node that is missing them. It skips those in a failed
+A backfill copies a slot's entries to a node that is missing them. It skips those in a failed
 tier, and records their slots as having *unshared entries*.
 
     1. A and B hold x, and both disks are out. B has lost x, or C takes its place.

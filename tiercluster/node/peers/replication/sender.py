@@ -1,6 +1,6 @@
 """Sends an owner's changes to its replicas, and holds answers until the replicas confirm them.
 
-Each replica has a *stream* of numbered messages. A *barrier* delays answers further, until a
+Each replica has a stream of numbered messages. A barrier delays answers further, until a
 replica has a change on its disk. The *position* counts the bytes queued in slots that have several
 replicas, and a *clear* is a prefix delete.
 

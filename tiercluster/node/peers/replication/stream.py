@@ -3,7 +3,7 @@
 If confirmations are overdue, the owner sends a *query*, an empty message that asks the replica what
 it has received. A *keep* tells a returning replica which entries on its disk are current.
 
-An owner keeps each change in a *stream* until the replica has confirmed it. Answers to clients wait
+An owner keeps each change in a stream until the replica has confirmed it. Answers to clients wait
 for those confirmations.
 
     queued --> in the open message --flush--> sent --confirmed--> gone; its answers are released

@@ -1,6 +1,6 @@
 """Drops the hidden, possibly stale entries on disk once no owner is going to confirm them.
 
-A node that was away may have missed writes, so the entries on its disk are *unchecked*, and hidden.
+A node that was away may have missed writes, so the entries on its disk are unchecked, and hidden.
 During the backfill of their slot, the owner says which of them are still current (`check`):
 
     unchecked --the owner says that it is current--> visible

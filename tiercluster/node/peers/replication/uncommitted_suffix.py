@@ -1,9 +1,9 @@
 """Keeps recent changes that some replica may be missing, to send them again if their owner dies.
 
 A *changeset* holds the changes of one replication message, and its *source* is the owner that sent
-it. A *clear* is a prefix delete.
+it.
 
-These changes are the *uncommitted suffix*. An owner sends to each replica separately, so when it
+These changes are the uncommitted suffix. An owner sends to each replica separately, so when it
 dies, two replicas may differ by its last changes:
 
     1. A sends the write w to B and C. It reaches only B, and A dies.
@@ -16,7 +16,7 @@ those keys wait as they do for any write. This is Raft's rule for a new leader's
 entries, with only the last change of each key.
 
 If w has reached only C, no client was told of it, but C differs from its new owner B. Such a change
-is a *divergent write*. C requests a backfill, which overwrites these keys, and then removes those
+is a divergent write. C requests a backfill, which overwrites these keys, and then removes those
 that the backfill did not bring. If B cannot read its own copy meanwhile, and gets a divergent write
 from C, it adopts that write as its own (`replica_reads`).
 """

@@ -1,7 +1,7 @@
 """Reads entries from compressed blocks, a portion at a time, so that other requests can run too.
 
 A `Reading` tracks one request's progress through the entries that it needs, and collects the
-results by each entry's *address*, which combines its block with its position in that block.
+results by each entry's address, which combines its block with its position in that block.
 
 A request's reads end early if the disk fails, its time is up, or too much is buffered. The entries
 that are left are then READ_FAILED or TRY_LATER, never absent.

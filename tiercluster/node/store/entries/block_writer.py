@@ -1,7 +1,7 @@
 """Writes blocks of entries from memory to the log on the disk, the oldest first.
 
-A full log evicts its oldest blocks. The *rescue scan* scans those blocks beforehand, and rescues
-the entries that should stay. A block's *serial* is its sequence number in the log.
+A full log evicts its oldest blocks. The rescue scan scans those blocks beforehand, and rescues the
+entries that should stay.
 
 A block stays readable in memory until it is on disk, and remains there if the write fails.
 """

@@ -1,6 +1,6 @@
 """Records which keys change while a node is away, so that it can catch up (as Ceph's PG log does).
 
-A slot's history is divided into *intervals*. One begins with each map in which the slot loses a
+A slot's history is divided into intervals. One begins with each map in which the slot loses a
 holder or changes its owner, and is named by that map's version. A holder that leaves has all
 changes of its own interval, so it needs to know only those of the later ones.
 

@@ -1,6 +1,6 @@
 """Tracks the slots in which this node is missing entries, until a backfill has copied them.
 
-Each loss of entries gets the next *loss number*, so that a backfill, which copies entries from
+Each loss of entries gets the next loss number, so that a backfill, which copies entries from
 other nodes, can tell which losses it has repaired.
 
 A slot is in ``incomplete`` exactly if it is in ``backfillable``, in ``postponed`` or in both. See
@@ -24,7 +24,7 @@ class Completeness:
             \--a tier is out--> incomplete --it returns with its entries, or backfilled--> complete
 
     Eviction, expiry and deletes leave a slot complete. Losses are numbered, and a backfill takes
-    the newest *loss number* before it begins: it does not make up for any later loss.
+    the newest loss number before it begins: it does not make up for any later loss.
 
     Attributes:
         loss_number: The number of the newest loss.
@@ -49,7 +49,7 @@ class Completeness:
     def __init__(self) -> None:
         """Start with all slots complete.
 
-        Each time that entries are lost, the loss gets the next *loss number*. A backfill notes that
+        Each time that entries are lost, the loss gets the next loss number. A backfill notes that
         number when it begins, and so can tell which losses it has not repaired.
         """
         self.loss_number = 0

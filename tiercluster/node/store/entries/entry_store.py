@@ -1,7 +1,7 @@
 """Stores a node's entries in the hot, warm and cold tiers, and persistent ones as ledger rows.
 
-A hot entry has a *position* in the hot tier's arrays. Any other entry has an *address*, either in a
-compressed block or in the *ledger*, the database on disk that has a *row* for each persistent
+A hot entry has a *position* in the hot tier's arrays. Any other entry has an address, either in a
+compressed block or in the ledger, the database on disk that has a row for each persistent
 entry.
 
 A key is in the hot tier (`HotIndex`), or packed into a block (`packed`), or in neither, and a
@@ -188,8 +188,8 @@ class EntryStore(Job):
     ) -> list[int]:
         """Return each key's position in the hot tier's arrays, or 0 if it has no valid entry.
 
-        Each entry is stamped with two counters when it is stored. The *epoch* rises whenever this
-        node may have missed writes, and the *generation* whenever the tier is reset. An entry is
+        Each entry is stamped with two counters when it is stored. The epoch rises whenever this
+        node may have missed writes, and the generation whenever the tier is reset. An entry is
         valid if neither stamp is outdated, and it has not expired by the time ``at``.
         """
         # Hot path: the attributes are looked up once, outside the loop.

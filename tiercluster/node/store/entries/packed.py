@@ -1,7 +1,7 @@
 """Keeps the entries of the warm and cold tiers, which are packed into compressed blocks.
 
-An entry's *address* is its block's number times MAX_ENTRIES, plus its position in the block. A
-block's *masks* have one bit for each entry, and say which are alive and which have been read.
+An entry's address is its block's number times MAX_ENTRIES, plus its position in the block. A
+block's masks have one bit for each entry, and say which are alive and which have been read.
 
     hot --> warm: packed into blocks --> cold: the same blocks --> the oldest are evicted
         \\--> queued for the disk: blocks that warm does not take, until they are written

@@ -1,8 +1,7 @@
 """Rewrites the entries that should stay, before a full disk evicts the log's oldest blocks.
 
-The *rescue scan* goes through the oldest blocks, and a block's *serial* is its sequence number in
-the log. While enough of the log is dead, all live entries are rewritten. Otherwise only those that
-have been read are, and each rewrite costs one *credit*, which is earned by writing new entries.
+While enough of the log is dead, all live entries are rewritten. Otherwise only those that have been
+read are, and each rewrite costs one *credit*, which is earned by writing new entries.
 """
 
 from __future__ import annotations

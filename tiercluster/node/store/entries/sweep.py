@@ -1,7 +1,7 @@
 """Removes expired and deleted entries in the background, a little at a time.
 
-A prefix delete leaves a *tombstone*, which hides its entries until a *walk* has gone through the
-slots page by page and removed them. The index of compressed entries is divided into *leaves*.
+A prefix delete leaves a tombstone, which hides its entries until a walk has gone through the slots
+page by page and removed them.
 
 `ExpirySweep` removes the entries that have expired or whose slot has left this node. `Purge`
 removes the entries that a prefix delete has hidden.

@@ -2,7 +2,7 @@
 
 A handler returns its answer, or None if it must wait for a disk or a replica; it then sends the
 answer later. A key is *left out* of an answer if it could not be read in time or did not fit, and
-the client asks for it again. A *manifest* is the entry that lists the files of a large value.
+the client asks for it again.
 
 The handlers are called verbs. Their caller (`shard/requests.py`) has checked lease, ownership,
 deadline and retries, and holds the answer back until the replicas have the change.
@@ -216,7 +216,7 @@ class Verbs:
     def get(self, args: Get, slots: Sequence[int], origin: Origin, now: float) -> Answer | None:
         """Answer a GET from the hot tier if possible, and otherwise look in all tiers.
 
-        A large value is stored in files, and its key has only a *manifest* that lists them. A GET
+        A large value is stored in files, and its key has only a manifest that lists them. A GET
         that finds a manifest always takes the slower way, which may add the files to the answer.
 
         Returns:
@@ -1005,7 +1005,7 @@ class Verbs:
     ) -> Answer | None:
         """Delete the keys that match a prefix or pattern, or report the progress of such a delete.
 
-        The client's first request has the cursor 0. It creates a *tombstone*, which hides the keys
+        The client's first request has the cursor 0. It creates a tombstone, which hides the keys
         at once, here and on the replicas. The keys are then removed in the background. Meanwhile
         the client polls with the returned cursor, to learn how many were removed.
         """
@@ -1095,7 +1095,6 @@ class PartialAnswer:
     def choose_values_to_inline(self, args: Get, max_bytes: int) -> list[tuple[int, Manifest]]:
         """Choose the large values whose content is sent inside this answer (inlined).
 
-        A large value is stored in files, and its entry is only a *manifest* that lists them.
         Inlining the files saves the client a second request. Entries that would take the answer
         beyond ``max_bytes`` are marked as left out.
 
@@ -1158,7 +1157,7 @@ class PartialAnswer:
 def _describe_entries(entries: list[Found], now: float, *, with_heads: bool) -> Peeked:
     """Return the version, time to live and encoding of each entry, for the answer to a PEEK.
 
-    With ``with_heads``, add each value's size and its *head*: the metadata at the start of the
+    With ``with_heads``, add each value's size and its head: the metadata at the start of the
     value, such as its tags.
     """
     versions = tuple([entry.version for entry in entries])

@@ -74,7 +74,7 @@ class Versions(Job):
     ) -> None:
         """Read the versions of the next page of entries on the disk, and remember them.
 
-        Entries are ordered by *position*: by slot, and then by the hash of the key.
+        Entries are ordered by position: by slot, and then by the hash of the key.
 
         Args:
             slots: The slots to go through, in ascending order.
@@ -113,7 +113,7 @@ class Versions(Job):
     def _choose_blocks(self, slots: list[int], first: int, until: int) -> _PagePlan:
         """Choose the disk blocks to read, in order to learn the versions of a page of entries.
 
-        Entries are ordered by *position*: by slot, and then by key hash. The page begins at
+        Entries are ordered by position: by slot, and then by key hash. The page begins at
         ``first`` and ends at ``until``, or earlier if it is full.
         """
         entry_counts: dict[int, int] = {}  # of each chosen block, by its serial in the disk's log

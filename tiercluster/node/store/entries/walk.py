@@ -1,9 +1,8 @@
 """Goes through the keys of some slots, a page at a time: for scans, backfills and prefix deletes.
 
-A `Listing` describes one page and collects its entries. A slot is *incomplete* while this node may
-be missing some of its keys, and a *backfill* copies those keys from another node.
+A `Listing` describes one page and collects its entries.
 
-The order is by *position*: the slot, then the key's hash in the index. That does not depend on the
+The order is by position: the slot, then the key's hash in the index. That does not depend on the
 tier or the node, so a key that exists throughout is on exactly one page, however it moves. Within a
 page, the entries are in no particular order. Only those of the prefix's namespace are read, and
 only those with its stem if it has one (`operations/stems.py`).
@@ -143,7 +142,7 @@ class Walk:
         """Let later scans skip the entries that this page has read only to find them unwanted.
 
         The indexes have only hashes of keys, so a scan must read an entry to check its prefix. To
-        avoid that, an index can also remember each key's *stem*, such as "user:" for "user:7".
+        avoid that, an index can also remember each key's stem, such as "user:" for "user:7".
         """
         if listing.stem_filter() is None:  # this scan does not select keys by their stems
             return

@@ -1,6 +1,6 @@
 """The ledger as the shard sees it: its index in memory, its commits, and the removal of orphans.
 
-The ledger has one *row* for each persistent entry. A row's *id* combines its slot with a *number*
+The ledger has one row for each persistent entry. A row's *id* combines its slot with a *number*
 that is never used twice. Changes are queued in memory until a numbered *commit* writes them to the
 disk. Each commit has a *header*, from which the next process decides which rows to trust.
 

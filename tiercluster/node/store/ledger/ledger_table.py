@@ -1,8 +1,7 @@
 """Indexes the persistent entries (rows of an on-disk database), and queues changes for a commit.
 
-The ledger is the database on disk that has a *row* for each persistent entry. A row that may be
-outdated is *hidden*, by giving it the expiry UNCHECKED. A slot is *suspended* while its hidden rows
-wait to be compared with a log of the keys that have changed.
+A slot is suspended while its hidden rows wait to be compared with a log of the keys that have
+changed.
 
     new --> pending, in memory --a commit--> on disk --changed, expired or evicted--> gone
 
@@ -725,7 +724,7 @@ class LedgerTable:
     def set_expiry(self, key: bytes, slot: int, expires: float) -> None:
         """Give the key's row a new expiry, unless the row is hidden as possibly outdated.
 
-        If the disk may still have the old expiry, the key is marked as *dirty*. Answers about a
+        If the disk may still have the old expiry, the key is marked as dirty. Answers about a
         dirty key wait for the next commit, so that a crash cannot undo what a client has seen.
         """
         if self.unloaded_slots or self.discarded_rows:  # the disk has rows that the index lacks

@@ -1,7 +1,7 @@
 """Removes orphans: persistent entries (ledger rows) that describe values which no longer exist.
 
-The ledger is the database of persistent entries. An orphan is either the *manifest* that lists the
-files of a large value, or a catalog *record* about another entry, its *subject*.
+The ledger is the database of persistent entries. An orphan is either the manifest that lists the
+files of a large value, or a catalog record about another entry, its subject.
 
 There are two kinds:
 
@@ -229,7 +229,7 @@ class Orphans(Job):
     def _find_orphaned_records(self, rows: list[Record]) -> Steps[list[_Orphan]]:
         """Return the catalog records among these rows that describe an entry which is gone.
 
-        The entry that a record describes is its *subject*. A subject that is no longer persistent
+        The entry that a record describes is its subject. A subject that is no longer persistent
         counts as gone.
         """
         # Note each record's version before looking its subject up. If the subject is stored again

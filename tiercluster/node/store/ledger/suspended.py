@@ -3,7 +3,7 @@
 A hidden row has the expiry UNCHECKED. Its real expiry is saved, and is restored if the row's key
 turns out to be unchanged.
 
-Such rows are *suspended*: they are restored if their keys turn out to be unchanged, and deleted
+Such rows are suspended: they are restored if their keys turn out to be unchanged, and deleted
 otherwise.
 
     visible --a gap--> suspended --the owner's log covers the gap--> visible, or deleted if changed

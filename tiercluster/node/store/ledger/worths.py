@@ -1,14 +1,14 @@
 """Keeps each ledger row's size, compute time and hit count, packed into one number: its worth.
 
 A *packed row* is an integer with the row's number in its high bits, then flags, and then its worth.
-Its *band* is the compute time that it saves per byte, on a logarithmic scale.
+Its band is the compute time that it saves per byte, on a logarithmic scale.
 
 A row's eviction priority is derived from its worth, and is stored only on the disk. In memory, each
 row is one integer:
 
     number of the row (40 bits) | lacks a copy (1) | size (8) | class of its cost (3) | hits (5)
 
-The last 16 bits are the *worth*, which means the same on every node. Each row's version is kept in
+The last 16 bits are the worth, which means the same on every node. Each row's version is kept in
 a parallel array, so that a backfill can compare rows without reading them.
 """
 

@@ -1,7 +1,5 @@
 """Commits persistent entries to the ledger (a database) in batches, and delays answers until then.
 
-The ledger is the database on disk that has a *row* for each persistent entry.
-
 An answer that reveals a change is held back until that change is committed. One command is under
 way at a time, so the changes that arrive meanwhile share the next fsync. A commit begins at once if
 an answer waits for it, and otherwise after at most COMMIT_INTERVAL_S.
@@ -644,7 +642,7 @@ class LedgerWriter(Job):
         """Give the disk its next command, if one is due: a commit, or a load of the index.
 
         After a restart, the ledger's index is loaded from the disk a few slots at a time. Changes
-        to the other slots are *deferred* until their index has been loaded.
+        to the other slots are deferred until their index has been loaded.
         """
         table = self._table
         is_disk_readable = self.store.tier_health.tiers[COLD].is_readable

@@ -1,10 +1,10 @@
 """Garbage-collects the files (parts) of large values that were deleted, replaced or lost.
 
-Those files are called *parts*. The value's key holds a *manifest* that lists them, and a *lease*
+Those files are called parts. The value's key holds a manifest that lists them, and a lease
 protects them while they are being uploaded. In each *round*, this node checks a few of its values.
 
 Nobody is told when a manifest is removed. Instead, each node keeps asking about the values of which
-it has parts, a few in each *round*. It removes its own parts once a value is dead. For each value,
+it has parts, a few in each round. It removes its own parts once a value is dead. For each value,
 it checks in this order:
 
 1. If the upload lease still runs, the value is kept. That lease came with the parts, or is stored
@@ -259,7 +259,7 @@ class Collector:
     def _mark_garbage(self, values: list[LargeValue]) -> Steps[dict[LargeValue, Manifest]]:
         """Mark the large values that nobody can read any more as garbage. Return the live ones.
 
-        A writer first uploads a value's files, and then stores a *manifest* that lists them under
+        A writer first uploads a value's files, and then stores a manifest that lists them under
         the key. So a value is garbage if its upload is over and the key has no such manifest. It is
         also garbage if one of its tags has been invalidated.
         """

@@ -1,6 +1,6 @@
 """Makes sure that each part (file) of a large value is on all nodes that should store it.
 
-A *part* is one file of the value, and its *holders* are the nodes that should store it. A part is
+A part is one file of the value, and its holders are the nodes that should store it. A part is
 *unverified* until all of them have confirmed that they do. It is *stranded* if this node is
 leaving, and no other node will take it.
 
@@ -1039,7 +1039,7 @@ class Replicator:
     def _send_over_channel(
         self, task: Task, member: Member, held_part: HeldPart, ticket: bytes, idle_channel: bytes
     ) -> Steps[int | None]:
-        """Send a part over a *channel*: a direct connection between two nodes' disk processes.
+        """Send a part over a channel: a direct connection between two nodes' disk processes.
 
         ``ticket`` is the peer's permission for the transfer. ``idle_channel`` names an open channel
         to reuse; if it is empty, a new one is opened.

@@ -1,7 +1,7 @@
 """Frees disk space for a new part (file) of a large value, by evicting other values.
 
-A *part* is one file. Parts share the disk with the *ledger*, whose *rows* are the persistent
-entries, and with the *log* of all other entries. A value is *dead* once it was deleted or replaced.
+Parts share the disk with the ledger, whose rows are the persistent entries, and with the log of all
+other entries.
 
 The space comes from these sources, in this order:
 

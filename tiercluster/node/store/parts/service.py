@@ -1,7 +1,7 @@
 """Serves requests to find, read, write and drop parts, the files of large values.
 
-A part's bytes are either *relayed* inside requests and answers, or travel over a *channel*, a
-direct connection to the disk process. A *ticket* authorizes one transfer over a channel.
+A part's bytes are either *relayed* inside requests and answers, or travel over a channel, a direct
+connection to the disk process.
 
 The shard decides on each request, and the cold process moves the bytes.
 

@@ -1,14 +1,14 @@
 """Tracks the compressed blocks in the disk's log, and which of their entries are alive.
 
-The table is a set of parallel arrays, with one *position* for each block. A block gets a *number*
-when it is created, and a *serial* when it is written. A *run* is a series of blocks in which both
+The table is a set of parallel arrays, with one position for each block. A block gets a number
+when it is created, and a serial when it is written. A run is a series of blocks in which both
 are consecutive.
 
     oldest ....... rescue scan ..................... end <-- written
       evicted next   '-- `SecondChance` moves what is to stay
 
-The disk knows a block by its *serial*, which counts blocks in the order in which they are written
-and evicted. That is not the order of their *numbers*, which blocks get when they are created,
+The disk knows a block by its serial, which counts blocks in the order in which they are written
+and evicted. That is not the order of their numbers, which blocks get when they are created,
 because large entries go to the disk without waiting in the warm tier. A *run* is a series of blocks
 in which both are consecutive.
 
@@ -56,7 +56,7 @@ class LogTable:
     def __init__(self, budget: DiskBudget) -> None:
         """Create an empty table.
 
-        A block gets a *number* when it is created, and a *serial* when it is written to the disk.
+        A block gets a number when it is created, and a serial when it is written to the disk.
         """
         self._budget = budget
         self.first_serial = 1  # of the block at position 0
@@ -183,7 +183,7 @@ class LogTable:
     def _map_number_to_serial(self, number: int, serial: int) -> None:
         """Remember which serial the block with this number has on the disk.
 
-        The mapping is stored as *runs*. One run says, for example, that the 50 blocks from number
+        The mapping is stored as runs. One run says, for example, that the 50 blocks from number
         200 on have the serials from 170 on.
         """
         position = serial - self.first_serial

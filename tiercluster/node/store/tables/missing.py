@@ -1,8 +1,5 @@
 """Tracks valuable persistent entries (rows) and files (parts) that may have been lost for good.
 
-A *row* is a persistent entry, and a *part* is a file of a large value. A value is *valuable* if its
-*band*, the compute time that it saves per byte, is high.
-
 The key of a row that cannot be read is unknown, so such a row is remembered by its key hash. It
 stops counting as missing when its key changes, or a copy arrives. `store/losses.py` decides whether
 the remaining ones are lost for good.

@@ -1,6 +1,6 @@
 """Maps key hashes to the addresses of compressed entries, in small sorted arrays called leaves.
 
-Each slot has a list of *leaves*. A leaf is a few parallel arrays, sorted by key hash. An item's
+Each slot has a list of leaves. A leaf is a few parallel arrays, sorted by key hash. An item's
 *location* combines the entry's address (low bits) with a second hash of its key, the *check* (high
 bits).
 
@@ -16,7 +16,7 @@ Each index entry takes 29 bytes:
               is not saved, so after a restart it is unknown until a walk has read the entry.
 
 A slot's index entries are sorted by key hash, so those of a namespace are neighbours. As in a
-B-tree, they are divided into *leaves*, which split when they are full. The key in the block is
+B-tree, they are divided into leaves, which split when they are full. The key in the block is
 compared on every read, so a hash collision can never return another key's value.
 """
 

@@ -1,7 +1,6 @@
 """Divides the disk among the block log, persistent entries (rows) and large values' files (parts).
 
-The ledger has a *row* for each persistent entry, the log has all other entries, and a *part* is a
-file. A value's *band* is the compute time that it saves per byte, on a logarithmic scale.
+The ledger has a row for each persistent entry, the log has all other entries, and a part is a file.
 
 All three count against one `limit`. Rows and parts are *ranked* together for eviction
 (`operations/ranking.py`). Either they or the log may fill the tier. The log can claim half of the
@@ -9,7 +8,7 @@ space that valuable rows and parts leave, and at least a fifth of the tier.
 
 - A recently written value is evicted last.
 - A *loan* lets the tier exceed its configured capacity for a while.
-- The *rescue scan* runs ahead of the log's eviction, and rewrites the entries that are to stay.
+- The rescue scan runs ahead of the log's eviction, and rewrites the entries that are to stay.
 """
 
 from __future__ import annotations
@@ -426,8 +425,7 @@ class DiskBudget:
     def _room_up_to(self, highest_band: int) -> int:
         """Return the bytes that are free, or could be freed by evicting cheap values.
 
-        A value's *band* grows with the computing time that it saves per byte. The values in the
-        bands up to ``highest_band`` count as cheap.
+        The values in the bands up to ``highest_band`` count as cheap.
         """
         cheap_bytes = self._bytes_up_to(highest_band)
         evictable_bytes = max(cheap_bytes - self._protected_bytes_up_to(highest_band), 0)

@@ -137,12 +137,12 @@ class S3Fifo:
 
     A *pinned* entry waits in a queue apart, which evicts only while it is above its share.
 
-    An entry is identified by its *position*, a positive number that is reused after its removal. A
+    An entry is identified by its position, a positive number that is reused after its removal. A
     hit only raises ``read_counts[position]``, which readers may do themselves.
     """
 
     def __init__(self) -> None:
-        """Create the empty queues: *small* ones for new entries, and *main* ones for proven ones.
+        """Create the empty queues: *small* ones for new entries, and main ones for proven ones.
 
         Each queue is a circular, doubly linked list of positions in the arrays below. The first
         _QUEUES positions hold no entries: each is the sentinel at which one queue begins and ends.
@@ -324,7 +324,7 @@ class S3Fifo:
     def _next_queue(self) -> int:
         """Return the number of the queue that must give up an entry.
 
-        New entries are in a *small* queue, and those that were read in a *main* queue. Very large
+        New entries are in a *small* queue, and those that were read in a main queue. Very large
         (*bulky*) entries have a pair of queues of their own. The result is an empty queue only if
         all are empty.
         """

@@ -1,7 +1,7 @@
 """The warm tier, which keeps entries in memory in compressed blocks until they move to the disk.
 
 New entries are collected in an *open* block, which is compressed when it is full. An entry's
-*address* combines its block's number with its *ordinal*, the position in that block.
+address combines its block's number with its ordinal, the position in that block.
 """
 
 from __future__ import annotations
