@@ -15,7 +15,7 @@ from tiercluster import AsyncClient, async_local
 from tiercluster.common.addresses import is_loopback, join, resolve, split
 from tiercluster.gateway.server import MAX_CONNECTIONS, serving
 from tiercluster.platforms.processes import open_file_limit, raise_open_file_limit
-from tiercluster.platforms.socket_owners import can_tell_users_apart, is_from_own_user
+from tiercluster.platforms.socket_owners import is_from_own_user, why_users_look_alike
 
 from .clients import connect
 from .exit_codes import Code, Stop
@@ -71,10 +71,11 @@ def gateway(
     """
     password = _read_password(password_file) if password_file else b""
     is_private = not password and not insecure
-    if is_private and not can_tell_users_apart():
+    obstacle = why_users_look_alike() if is_private else None
+    if obstacle:
         raise Stop(
             Code.REFUSED,
-            "this system does not reveal which user connects, so the gateway needs a password: "
+            f"{obstacle}, so the gateway needs a password: "
             "pass --password-file FILE, or --insecure if you trust all users of this machine",
         )
 

@@ -5,6 +5,9 @@ as the user: it can read the user's files and memory anyway.
 
 Linux is asked through sock_diag(7), or through /proc/net where a sandbox lacks that. Other systems
 are asked through psutil, which lists the connections of the user's own processes.
+
+In a user namespace, Linux reports all users that the namespace does not map under one "overflow"
+id, usually that of `nobody`. That id proves nothing, even if it is this process's own.
 """
 
 from __future__ import annotations
@@ -17,12 +20,21 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
+
+from .proc import OWN_PROCESS
 
 if TYPE_CHECKING:
     import psutil  # type: ignore[import-untyped, unused-ignore]
 
 _ROOT = 0
+
+# See user_namespaces(7).
+_UID_MAP = OWN_PROCESS / "uid_map"
+_OVERFLOW_UID = Path("/proc/sys/kernel/overflowuid")
+_DEFAULT_OVERFLOW_UID = 65534
+_ALL_USER_IDS = 2**32 - 1
 
 # From <sys/socket.h>, <linux/netlink.h>, <linux/sock_diag.h> and <linux/inet_diag.h>.
 _AF_NETLINK = 16
@@ -72,12 +84,17 @@ def is_from_own_user(connection: socket.socket) -> bool | None:
     return None if method is None else _ask(method, connection)
 
 
-def can_tell_users_apart() -> bool:
-    """Return whether this system reveals who has opened a connection."""
-    try:
-        return _working_method() is not None
-    except OSError:
-        return False
+def why_users_look_alike() -> str | None:
+    """Return why this process cannot tell who has opened a connection; None if it can."""
+    with suppress(OSError):
+        if _working_method() is not None:
+            return None
+        if sys.platform == "linux" and os.geteuid() == id_of_unmapped_users():
+            return (
+                f"this process runs as user {os.geteuid()} in a user namespace, where users from "
+                "outside the namespace have that id too"
+            )
+    return "this system does not reveal which user connects"
 
 
 def _ask(method: Method, connection: socket.socket) -> bool | None:
@@ -148,7 +165,27 @@ def _parse_endpoint(text: str) -> Endpoint:
 
 def _is_open_and_own(user: int, inode: int) -> bool:
     # A socket that its program has closed has no inode, and is listed as root's, whoever made it.
-    return inode != 0 and user in (os.geteuid(), _ROOT)
+    return inode != 0 and user in (os.geteuid(), _ROOT) and user != id_of_unmapped_users()
+
+
+@cache
+def id_of_unmapped_users() -> int | None:
+    """Return the id that stands for any user outside our namespace; None if it maps all users."""
+    try:
+        id_ranges = _UID_MAP.read_text(encoding="ascii").splitlines()
+    except FileNotFoundError, PermissionError:
+        if OWN_PROCESS.exists() and not _UID_MAP.exists():  # a kernel without user namespaces
+            return None
+        id_ranges = []  # Without /proc, assume that any user may be unmapped.
+
+    # Each line has the first id inside the namespace, the first id outside, and their number.
+    if sum(int(id_range.split()[-1]) for id_range in id_ranges) == _ALL_USER_IDS:
+        return None
+
+    try:
+        return int(_OVERFLOW_UID.read_text(encoding="ascii"))
+    except FileNotFoundError, PermissionError:
+        return _DEFAULT_OVERFLOW_UID
 
 
 # --- macOS and Windows ----------------------------------------------------------------------------

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
@@ -57,6 +59,29 @@ def test_a_closed_socket_is_nobodys(method: Method) -> None:
 def test_a_listener_is_not_mistaken_for_a_connection_from_its_port(method: Method) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         assert not method(Endpoint.of(listener.getsockname()), Endpoint.of(("127.0.0.1", 1)))
+
+
+@pytest.mark.parametrize("method", ON_LINUX)
+@pytest.mark.parametrize(
+    ("uid_map", "is_trusted"),
+    [
+        ("         0          0 4294967295\n", True),  # no namespace: the id is a real user's
+        ("", False),  # `unshare -U`
+        ("     65534       1000          1\n", False),
+        ("0 1000 1\n1 100000 65536\n", False),  # rootless Podman
+    ],
+)
+def test_our_id_is_not_trusted_if_unmapped_users_have_it_too(
+    method: Method, uid_map: str, is_trusted: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, text in (("_UID_MAP", uid_map), ("_OVERFLOW_UID", f"{os.geteuid()}\n")):
+        (tmp_path / name).write_text(text)
+        monkeypatch.setattr(socket_owners, name, tmp_path / name)
+    uncached = socket_owners.id_of_unmapped_users.__wrapped__
+    monkeypatch.setattr(socket_owners, "id_of_unmapped_users", uncached)
+
+    with connected("127.0.0.1", "127.0.0.1") as (_, accepted):
+        assert method(*ends(accepted)) == is_trusted
 
 
 @pytest.mark.root

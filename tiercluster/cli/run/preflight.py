@@ -12,7 +12,7 @@ from typing import NamedTuple
 from tiercluster.cli.exit_codes import Code, Stop
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.process import StartError, WrongSettings, start_errors
-from tiercluster.platforms.socket_owners import can_tell_users_apart
+from tiercluster.platforms.socket_owners import why_users_look_alike
 
 from .config import exposed_addresses, unencrypted_etcd_endpoints
 from .foreign_disks import foreign_disks
@@ -79,11 +79,12 @@ def _find_insecure_connections(settings: NodeSettings) -> Iterator[Problem]:
     """Yield a problem if the node's ports lack authentication, or its etcd link lacks TLS."""
     open_to_all = " and ".join(exposed_addresses(settings))
     advice = "create them with `tiercluster keygen --out DIR` and add `--credentials DIR`"
+    obstacle = why_users_look_alike() if settings.is_private else None
     if open_to_all:
         text = f"{open_to_all} would be open to the network, and there are no credentials"
         yield Problem("credentials", Code.REFUSED, text, f"{advice} {_OR_INSECURE}")
-    elif settings.is_private and not can_tell_users_apart():
-        text = "this system does not reveal which user connects, and there are no credentials"
+    elif obstacle:
+        text = f"{obstacle}, and there are no credentials"
         or_insecure = "(or --insecure, if you trust all users of this machine)"
         yield Problem("credentials", Code.REFUSED, text, f"{advice} {or_insecure}")
 
