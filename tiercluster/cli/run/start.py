@@ -20,6 +20,7 @@ from tiercluster.cli.options import Location, credentials_flag, replicas_flag
 from tiercluster.common.addresses import port_problem
 from tiercluster.node.memory_budget import MemoryBudget, plan_budget
 from tiercluster.node.settings import NodeSettings
+from tiercluster.node.workers.default_ports import blame_direct_port
 from tiercluster.node.workers.lost_log import rebuild_lost_log
 from tiercluster.node.workers.process import END_OF_INPUT, StartError, run_node
 from tiercluster.platforms.cgroups import read_memory_limit
@@ -271,9 +272,15 @@ def _check_ports(settings: NodeSettings) -> None:
     """End the command with an error if a port that the node needs is unavailable."""
     for port in preflight.ports(settings):
         problem = port_problem(port.address)
-        if problem:
-            shard_note = f" of shard {port.node}" if port.node else ""
-            raise Stop(Code.FAILED, f"--{port.name} {port.address}{shard_note}: {problem}")
+        if not problem:
+            continue
+
+        # A busy client port usually means that this very node is running, with its Raft port.
+        cause = None if port.name == "listen" else blame_direct_port(port.address, f"--{port.name}")
+        if cause:
+            problem += f" ({cause})"
+        shard_note = f" of shard {port.node}" if port.node else ""
+        raise Stop(Code.FAILED, f"--{port.name} {port.address}{shard_note}: {problem}")
 
 
 def _stop_at_eof() -> None:

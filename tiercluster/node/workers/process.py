@@ -49,6 +49,7 @@ from tiercluster.tiermap.raft import ConsensusEvent, lock_directory
 
 from . import missed_changes_file
 from .control import ControlWorker
+from .default_ports import addresses_of_members
 from .etcd_gateway import EtcdClient, EtcdLocation, load_secrets
 from .inbox import Inbox
 from .logs import log_to_stderr
@@ -228,6 +229,7 @@ class Node:
         missed_changes = _read_missed_changes(settings.data)
         settings, saved_state = _plan_start(settings, on_disk)
         self._settings = settings
+        self._member_addresses = addresses_of_members(settings, saved_state.map)
 
         self._keys = keys = _load_keys(settings)
         _check_voter_keys(settings, keys)
@@ -280,7 +282,7 @@ class Node:
     def start(self) -> None:
         """Bind the ports and start all workers. Raise `StartError` if a port cannot be bound."""
         try:
-            self._shard.bind()
+            self._shard.bind(self._member_addresses)
         except zmq.ZMQError as error:
             raise StartError(f"cannot listen on {self._settings.listen}: {error}") from error
         except OSError as error:

@@ -35,6 +35,7 @@ from tiercluster.common.clock import monotonic
 from tiercluster.tiermap.raft.files import JournalError
 from tiercluster.tiermap.raft.settings import MAX_MESSAGE_BYTES, RaftKeys, RaftSettings
 
+from .default_ports import blame_direct_port
 from .peer_links import dial
 
 log = logging.getLogger(__name__)
@@ -108,7 +109,11 @@ class ZmqWire:
             }
         except zmq.ZMQError as error:
             self.close()
-            raise JournalError(f"cannot listen on {settings.raft_address}: {error}") from error
+            problem = f"cannot listen on {settings.raft_address}: {error}"
+            if error.errno == zmq.EADDRINUSE:
+                cause = blame_direct_port(settings.raft_address, "--raft")
+                problem += f"; {cause}" if cause else ""
+            raise JournalError(problem) from error
 
         self._poller = zmq.Poller()
         for source in (

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -50,6 +50,7 @@ from tiercluster.tiermap import MAX_MEMBERS, TierMap
 
 from .client_port import Admit, ClientPort
 from .cold import ColdProcess
+from .default_ports import is_reserved
 from .direct_port import ID_BYTES, DirectPort
 from .inbox import Inbox
 from .memory_watch import MemoryWatch
@@ -164,21 +165,24 @@ class ShardWorker:
             self.orders.tell(self._update_credentials(keys))
         self._thread = threading.Thread(target=self._run, name="shard", daemon=True)
 
-    def bind(self) -> None:
-        """Bind the client and direct ports; raise `zmq.ZMQError` or `OSError` on failure."""
+    def bind(self, member_addresses: Iterable[str] = ()) -> None:
+        """Bind the client and direct ports; raise `zmq.ZMQError` or `OSError` on failure.
+
+        The default direct port is not used if it is among the ``member_addresses``.
+        """
         self._clients.listener.bind()
-        self._direct_port_number = self._bind_direct_port()
+        self._direct_port_number = self._bind_direct_port(member_addresses)
         self._offer_direct_port(self._direct_port_number)
         self._offer_channels()
 
-    def _bind_direct_port(self) -> int:
+    def _bind_direct_port(self, member_addresses: Iterable[str]) -> int:
         """Bind the configured direct port, or else the default one, or else any free port."""
         settings = self._settings
         if settings.direct:
             return self._direct.listen(settings.direct)
 
         default_port = settings.default_direct_port
-        if default_port is not None:
+        if default_port is not None and not is_reserved(default_port, member_addresses):
             with suppress(OSError):
                 return self._direct.listen(settings.listen, default_port)
 
