@@ -158,6 +158,7 @@ nav:
       - Design:
           - Overview: design/README.md
           - design/structure.md
+          - design/upgrades.md
           - design/pysyncobj.md
           - design/voters.md
           - design/leases.md

@@ -1,8 +1,8 @@
-"""Programs whose messages differ have different versions, and so can say which to upgrade."""
+"""Messages change only by additions, so that the previous release understands all the rest."""
 
 from __future__ import annotations
 
-from dataclasses import is_dataclass
+from dataclasses import fields, is_dataclass
 from enum import EnumType
 from hashlib import sha256
 from types import UnionType
@@ -28,6 +28,9 @@ DIGESTS = {
     10: "58bfa94c7d130a06",
     11: "7640fef866e89def",
 }
+# What has been added to the latest version, and by which release. See docs/design/upgrades.md.
+ADDED_FIELDS = {"Scan.with_replicas": "0.3.0"}
+ADDED_KINDS: dict[str, str] = {}
 EXCHANGED_FORMATS = "map", "parts", "raft", "values"
 
 
@@ -42,16 +45,26 @@ def shape_of(kind: Any) -> object:
     if origin:
         return origin.__name__, list(map(shape_of, inner))
     if isinstance(kind, EnumType):
-        return sorted(map(repr, kind.__members__.values()))
+        added = ADDED_KINDS if kind is messages.Kind else {}
+        return sorted(repr(value) for name, value in kind.__members__.items() if name not in added)
     if isinstance(kind, type) and (is_dataclass(kind) or is_typeddict(kind)):
-        return [(name, shape_of(field)) for name, field in annotations_of(kind).items()]
+        annotations = annotations_of(kind).items()
+        return [(name, shape_of(field)) for name, field in annotations if not is_added(kind, name)]
     return repr(kind)
+
+
+def is_added(cls: Any, name: str) -> bool:
+    """Return whether a field is a listed addition, which the codec sends only if it is used."""
+    if f"{cls.__name__}.{name}" not in ADDED_FIELDS:
+        return False
+    last_field = fields(cls)[-1]
+    return last_field.name == name and "is_addition" in last_field.metadata
 
 
 def digest_of_messages() -> str:
     sent: list[Any] = [messages.Refusal, raft_messages.PeerHello, Command, MapState, MapDelta]
-    sent += [spec.request for spec in messages.KINDS.values()]
-    sent += [kind.reply for kind in messages.Kind]
+    sent += [spec.request for kind, spec in messages.KINDS.items() if kind.name not in ADDED_KINDS]
+    sent += [kind.reply for kind in messages.Kind if kind.name not in ADDED_KINDS]
     sent += [kind for kind in vars(messages).values() if isinstance(kind, EnumType)]
     sent += filter(is_typeddict, vars(raft_messages).values())
     shapes = sorted(repr(shape_of(kind)) for kind in sent)
@@ -59,7 +72,6 @@ def digest_of_messages() -> str:
     return sha256(repr((shapes, formats)).encode()).hexdigest()[:16]
 
 
-def test_a_change_of_any_message_has_raised_the_version() -> None:
-    digest = digest_of_messages()
-    advice = f"raise PROTOCOL in common/codec.py, and record {digest} for it in DIGESTS"
-    assert DIGESTS.get(PROTOCOL) == digest, advice
+def test_messages_have_changed_only_by_the_listed_additions() -> None:
+    advice = "an upgrade could not roll: make the change an addition, and list it above"
+    assert DIGESTS[PROTOCOL] == digest_of_messages(), advice
