@@ -28,7 +28,7 @@ from typing import Any, NamedTuple, NoReturn
 
 import cbor2
 
-from tiercluster.common.codec import ENCODERS, PROTOCOL, parse, record, scan
+from tiercluster.common.codec import ENCODERS, PROTOCOL, Form, parse, record, scan
 
 from .messages import (
     CLIENT_ID_BYTES,
@@ -56,15 +56,21 @@ _DEPTH = 3  # header, fields, list
 _MAX_ITEMS = 2 * MAX_KEYS + 100  # of a header: a key and a time to live for each, and the fields
 _SMALL_HEADER_BYTES = 2**17  # such a header decodes in milliseconds, whatever it holds
 
-_CLASSES: set[type] = {Refusal, *(k.reply for k in Kind), *(s.request for s in KINDS.values())}
-_FORMS = {cls: record(cls, omits_defaults=True) for cls in _CLASSES}
-_PACK: dict[type, Any] = {cls: form.pack for cls, form in _FORMS.items()}
-# By their numbers on the wire, each with the function that unpacks its fields.
-_REQUESTS = {int(kind): (kind, _FORMS[spec.request].unpack) for kind, spec in KINDS.items()}
-_REPLIES = {kind + REPLY: (kind, _FORMS[kind.reply].unpack) for kind in Kind}
+
+class _Forms(dict[type, Any]):
+    """The form of each class of message, derived on first use, since a client needs only a few."""
+
+    def __missing__(self, cls: type) -> Form:
+        form = self[cls] = record(cls, omits_defaults=True)
+        return form
+
+
+_FORMS = _Forms()
+# By their numbers on the wire, each with the class of its fields.
+_REQUESTS = {int(kind): (kind, spec.request) for kind, spec in KINDS.items()}
+_REPLIES = {kind + REPLY: (kind, kind.reply) for kind in Kind}
 _STATUSES = {
-    int(status): (status, _FORMS[MapUpdate if status is Status.STALE_MAP else Refusal].unpack)
-    for status in Status
+    int(status): (status, MapUpdate if status is Status.STALE_MAP else Refusal) for status in Status
 }
 
 
@@ -79,7 +85,7 @@ class _RetryField(NamedTuple):
 
 def encode_request(request: Request) -> list[bytes]:
     """Encode a request as a header frame, followed by a body frame if it has a body."""
-    fields = _PACK[type(request.fields)](request.fields)
+    fields = _FORMS[type(request.fields)].pack(request.fields)
 
     # The header's retry field has three forms. Use the shortest that holds everything.
     retry: Any
@@ -113,9 +119,9 @@ def decode_request(frames: Sequence[bytes]) -> Request:
     if type(client) is not bytes or len(client) != CLIENT_ID_BYTES:
         raise WireError("invalid client id")
 
-    kind, unpack = _REQUESTS.get(kind_number) or _raise_unknown_kind(kind_number)
+    kind, request_class = _REQUESTS.get(kind_number) or _raise_unknown_kind(kind_number)
     try:
-        fields = unpack(raw_fields)
+        fields = _FORMS[request_class].unpack(raw_fields)
     except ValueError as error:
         raise WireError(str(error)) from None
     body = frames[1] if len(frames) == 2 else b""
@@ -185,7 +191,7 @@ def _decode_retry_field(retry: Any) -> _RetryField:
 
 def encode_reply(reply: Reply) -> list[bytes]:
     """Encode a reply as a header frame, followed by a body frame if it has a body."""
-    fields = _PACK[type(reply.fields)](reply.fields)
+    fields = _FORMS[type(reply.fields)].pack(reply.fields)
     header_items = (
         PROTOCOL,
         reply.kind + REPLY,
@@ -204,13 +210,13 @@ def decode_reply(frames: Sequence[bytes]) -> Reply:
     header = _decode_header(frames, _REPLY_HEADER_LENGTHS)
     _, kind_number, rid, map_version, clock_ms, status_number, raw_fields = header
 
-    kind, unpack_result = _REPLIES.get(kind_number) or _raise_unknown_kind(kind_number)
+    kind, result_class = _REPLIES.get(kind_number) or _raise_unknown_kind(kind_number)
     if type(status_number) is not int or status_number not in _STATUSES:
         raise WireError(f"unknown status {status_number!r:.20}")
-    status, unpack_refusal = _STATUSES[status_number]
+    status, refusal_class = _STATUSES[status_number]
 
     try:
-        fields = unpack_result(raw_fields) if status is OK else unpack_refusal(raw_fields)
+        fields = _FORMS[result_class if status is OK else refusal_class].unpack(raw_fields)
     except ValueError as error:
         raise WireError(str(error)) from None
     body = frames[1] if len(frames) == 2 else b""

@@ -13,7 +13,7 @@ from enum import Enum, IntEnum, auto
 from functools import partial
 from math import copysign
 from operator import itemgetter
-from typing import Annotated, Any, NamedTuple, dataclass_transform
+from typing import Annotated, Any, NamedTuple, cast, dataclass_transform
 
 from tiercluster.common.codec import (
     ADDITION,
@@ -286,8 +286,31 @@ def message[TT](cls: type[TT]) -> type[TT]:
     """Make the class a dataclass that is frozen only for the type checker.
 
     Each call creates several messages, and a truly frozen one takes three times as long to create.
+    All messages share their methods for comparing and printing, since compiling those for each
+    class would add a twentieth to the start of every client.
     """
-    return dataclass(slots=True, unsafe_hash=True)(cls)
+    for name, method in ("__eq__", _is_equal), ("__hash__", _hash), ("__repr__", _describe):
+        setattr(cls, name, method)
+    return dataclass(slots=True, eq=False, repr=False)(cls)
+
+
+def _fields_of(instance: Any) -> dict[str, Any]:
+    return {name: getattr(instance, name) for name in instance.__dataclass_fields__}
+
+
+def _is_equal(instance: Any, other: object) -> bool:
+    if type(other) is not type(instance):
+        return cast(bool, NotImplemented)
+    return _fields_of(instance) == _fields_of(other)
+
+
+def _hash(instance: Any) -> int:
+    return hash(tuple(_fields_of(instance).values()))
+
+
+def _describe(instance: Any) -> str:
+    shown = ", ".join(f"{name}={value!r}" for name, value in _fields_of(instance).items())
+    return f"{type(instance).__qualname__}({shown})"
 
 
 # --- Within replication messages ------------------------------------------------------------------

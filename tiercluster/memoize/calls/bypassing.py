@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from enum import Enum
-from statistics import fmean
 from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import Api
@@ -283,7 +282,7 @@ class PayoffMonitor:
         runs = yield from self._read_recorded_runs(call)
         if not runs:
             return
-        average_run_s = item_count * fmean(run.seconds for run in runs)
+        average_run_s = item_count * sum(run.seconds for run in runs) / len(runs)
         if average_run_s < call.check_s:
             self._warn(_SLOWER_WARNING, call, _describe_times(call.check_s, average_run_s))
 
