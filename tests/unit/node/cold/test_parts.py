@@ -141,9 +141,18 @@ class Disk:
 
 
 def assert_hung_up(channel: Channel) -> None:
-    with pytest.raises(OSError) as raised:
-        channel.receive(memoryview(bytearray(1)))
-    assert not isinstance(raised.value, TimeoutError)
+    """Nothing more comes but notices, which the watchdog sends whenever a thread is slow."""
+    byte = memoryview(bytearray(1))
+    deadline = time.monotonic() + WAIT_S
+    while time.monotonic() < deadline:
+        try:
+            channel.receive(byte)
+        except TimeoutError:
+            break
+        except OSError:
+            return
+        assert byte == NOTICE
+    pytest.fail("the channel is still open")
 
 
 @pytest.fixture(params=["plain", "tls"])
