@@ -6,7 +6,7 @@
 ARG BASE=python:3.15-slim
 FROM ${BASE}
 ARG PIP_FLAGS=""
-COPY pyproject.toml README.md /src/
+COPY pyproject.toml README.md LICENSE /src/
 COPY tiercluster /src/tiercluster
 RUN python3 -m pip install --no-cache-dir ${PIP_FLAGS} /src \
     && python3 -c "import os; [(os.makedirs(d), os.chown(d, 10001, 10001)) for d in ('/data', '/credentials')]"

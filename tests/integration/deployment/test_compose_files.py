@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
+import tomllib
 from functools import partial
 from typing import Any
 
@@ -58,6 +59,15 @@ def test_the_image_has_a_configurable_base_and_copies_only_files_that_exist() ->
     for source in re.findall(r"^COPY (.+) \S+$", text, re.MULTILINE):
         for name in source.split():
             assert (COMPOSE.parent / name).exists(), name
+
+
+def test_the_image_is_built_with_the_files_that_the_package_metadata_names() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    copied = re.findall(r"^COPY (.+) /src/$", (COMPOSE / "Dockerfile").read_text(), re.MULTILINE)
+    ignore_rules = (ROOT / ".dockerignore").read_text().splitlines()
+    for name in (project["readme"], *project["license-files"]):
+        assert name in " ".join(copied).split()
+        assert f"!{name}" in ignore_rules
 
 
 def test_one_server_publishes_the_ports_that_it_tells_others_to_use() -> None:
