@@ -7,8 +7,10 @@ check raises ValueError or TypeError. See docs/design/values.md#the-safe-codec f
 
 from __future__ import annotations
 
+import builtins
 import dis
 import re
+import sys
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import is_dataclass
@@ -32,6 +34,9 @@ PYDANTIC_MODEL: Final = "pydantic.main:BaseModel"
 PYDANTIC_URL: Final = "pydantic.networks:AnyUrl"
 PRIMITIVE_TYPES: Final[frozenset[type]] = frozenset((str, bytes, int, float, bool, type(None)))
 _STR_TYPE: frozenset[type] = frozenset((str,))
+FROZEN_DICT_TYPES: tuple[type, ...] = ()
+if sys.version_info >= (3, 15):
+    FROZEN_DICT_TYPES = (builtins.frozendict,)
 
 
 def are_primitives(items: Iterable[Any]) -> bool:
@@ -338,7 +343,7 @@ _STANDARD_KEY_KINDS: dict[type, _KeyKind] = {
     **dict.fromkeys((date, datetime, time, timedelta), _KeyKind.SCALAR),
     **dict.fromkeys((tuple, list), _KeyKind.SEQUENCE),
     **dict.fromkeys((set, frozenset), _KeyKind.SET),
-    **dict.fromkeys((dict, OrderedDict, Counter, defaultdict), _KeyKind.DICT),
+    **dict.fromkeys((dict, OrderedDict, Counter, defaultdict, *FROZEN_DICT_TYPES), _KeyKind.DICT),
     range: _KeyKind.OPAQUE,
 }
 _OPAQUE_CLASSES = (tzinfo, PurePath, IPv4Address, IPv4Network, IPv6Address, IPv6Network)
@@ -431,7 +436,7 @@ _ChildGetters = Mapping[_KeyKind, Callable[[Any], Iterable[Any]]]
 # The keys of an inner set or dict are left out, because they have had a check of their own.
 _UNCHECKED_CHILDREN: _ChildGetters = {
     _KeyKind.SEQUENCE: _sequence_items,
-    _KeyKind.DICT: dict.values,
+    _KeyKind.DICT: lambda item: item.values(),
     _KeyKind.OBJECT: lambda item: attributes(item).values(),
 }
 _COMPARED_CHILDREN: _ChildGetters = {

@@ -14,7 +14,7 @@ from itertools import compress, repeat
 from operator import is_
 from typing import Any, Final, NamedTuple
 
-from .allowed import PRIMITIVE_TYPES, PYDANTIC_MODEL
+from .allowed import FROZEN_DICT_TYPES, PRIMITIVE_TYPES, PYDANTIC_MODEL
 from .classes import MAX_CLASSES, derives_from, package_of
 from .shape_registry import find_shape, registered_shape
 
@@ -93,7 +93,7 @@ def _traits_of(cls: Any) -> _Traits:
     if registered_shape(cls) is not None:
         is_hashed_by_value = cls.__hash__ not in (None, object.__hash__)
         return _Traits(is_mutable=not is_hashed_by_value, list_contents=_registered_parts)
-    if issubclass(cls, tuple | frozenset):
+    if issubclass(cls, (tuple, frozenset, *FROZEN_DICT_TYPES)):
         return _Traits(is_mutable=False, list_contents=_members)
 
     is_record = is_dataclass(cls) or derives_from(cls, PYDANTIC_MODEL)

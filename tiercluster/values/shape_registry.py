@@ -65,6 +65,8 @@ def find_stored_class(name: str) -> type:
         return registered_class
 
     checked_text(name)
+    if name == "frozendict":
+        raise ValueError("it contains a frozendict, which needs Python 3.15 or later")
     if ":" in name:  # such as "shop.models:Order"
         cls = class_named(name) or registered_class
     else:  # such as "numpy.ndarray"

@@ -26,6 +26,7 @@ from zoneinfo import ZoneInfo
 import cbor2
 
 from .allowed import (
+    FROZEN_DICT_TYPES,
     MAX_NAME_CHARS,
     MAX_TEXT_CHARS,
     checked_keys,
@@ -291,7 +292,10 @@ STANDARD_SHAPES: dict[type, Shape] = {
     frozenset: Shape(_set_components, _make_set),
     dict: Shape(_dict_components, make=lambda cls, *items: _unflatten_items(items)),
     OrderedDict: Shape(_ordered_dict_components, _make_ordered_dict),
-    Counter: Shape(_dict_components, make=lambda cls, *items: cls(_unflatten_items(items))),
+    **dict.fromkeys(
+        (Counter, *FROZEN_DICT_TYPES),
+        Shape(_dict_components, make=lambda cls, *items: cls(_unflatten_items(items))),
+    ),
     defaultdict: Shape(_defaultdict_components, _make_defaultdict),
     bytearray: constructor_shape(_bytearray_components, signatures=[(bytes,)]),
     datetime: Shape(_time_components, _make_time, packed=PACKED_DATETIMES),
