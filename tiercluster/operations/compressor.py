@@ -104,7 +104,7 @@ class Compressor:
 
         Raises:
             CannotWrite: The value was changed while it was being encoded.
-            InterruptedError: `stop` was called.
+            InterruptedError: `stop` was called, or another thread of the round was interrupted.
         """
         assert self._wanted_bytes is not None
         missing_bytes = self._wanted_bytes
@@ -185,9 +185,12 @@ class Compressor:
             )
             self._samples_first = not compression.needed_usual_compression(frame, len(data))
             self._add_frame(number, frame, len(data))
-        except BaseException as error:  # noqa: BLE001 - whoever waits for output raises it
+        except Exception as error:  # noqa: BLE001 - whoever waits for output raises it
             self._fail(error)
             return False
+        except BaseException:  # An interrupt, such as Ctrl-C, is meant only for this thread.
+            self.stop()
+            raise
         return True
 
     def _take_input(self) -> list[memoryview] | None:
