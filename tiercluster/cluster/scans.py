@@ -279,6 +279,7 @@ def count_deleted(
             while cursor > 0:
                 next_step = DeletePrefixOp(str(delete.node), selector, cursor)
                 next_step.ring_version = delete.ring_version
+                next_step.is_dispensable = True
                 yield next_step
                 on_deleted(next_step.count.count)
                 cursor = next_step.count.cursor

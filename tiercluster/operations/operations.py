@@ -97,6 +97,7 @@ class Operation:
     until = float("inf")
     extra_time_s = 0.0  # the time that a slow link has added, which no timeout counts
     is_transfer = False  # it moves a large value, which lifts the call's overall deadline
+    is_dispensable = False  # the call succeeds without it, so it never postpones the deadline
     calls: int = 1  # the number of user calls that it serves
     store_id: Hashable = None
     may_return_early = False

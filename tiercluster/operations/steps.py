@@ -17,7 +17,7 @@ from math import inf
 from operator import methodcaller
 from typing import Any, NamedTuple, cast
 
-from .operations import Operation
+from .operations import Operation, Patience
 
 
 class Pause(NamedTuple):
@@ -135,8 +135,9 @@ def with_one_timeout[T](procedure: Procedure[T]) -> Procedure[T]:
 def with_deadline[T](until: float | None, procedure: Procedure[T]) -> Procedure[T]:
     """Delegate to a procedure like ``yield from``, and give all its operations the same deadline.
 
-    A slow link postpones the deadline. It is lifted once the transfer of a large value begins,
-    which may go on for as long as it makes progress.
+    A slow link or a busy node postpones the deadline, except for dispensable operations. The
+    deadline is lifted once the transfer of a large value begins, which may go on for as long as it
+    makes progress.
 
     Args:
         until: The deadline in monotonic seconds. None adopts the first operation's deadline.
@@ -151,6 +152,8 @@ def with_deadline[T](until: float | None, procedure: Procedure[T]) -> Procedure[
                     until = inf
                 elif until is not None:
                     step.until = min(step.until, until)
+                    if step.is_dispensable:
+                        step.patience = Patience.HURRIED
             elif isinstance(step, FileWork) and not isinstance(step, CpuWork):
                 until = inf  # Only large values are kept in files.
 
@@ -178,6 +181,8 @@ def _deadline_after(finished_step: Step, until: float | None) -> float | None:
         return until
     if until is None:
         return finished_step.until
+    if finished_step.is_dispensable:
+        return until
     # The time that was lost to a slow link does not count towards the timeout.
     return until + finished_step.extra_time_s
 
