@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from tiercluster.common.setting_text import read_secret_file
 from tiercluster.errors import SerializationError
 from tiercluster.operations.local_directory import LocalDirectory, default_parent
 from tiercluster.platforms.files import sync_file
@@ -21,7 +22,6 @@ from tiercluster.platforms.portable import system
 from tiercluster.values.signed import Secret, checked_secrets
 
 SECRET_BYTES: Final = 32  # stored in hexadecimal, so that it can be copied into a variable
-MAX_FILE_BYTES: Final = 4096
 
 _PICKLE_SECRET_FILE = "hmac_key"
 
@@ -107,25 +107,28 @@ def _resolve(path: str | Path) -> Path:
     return Path(os.path.realpath(os.path.expanduser(path)))
 
 
-def read_or_create(path: Path) -> bytes:
+def read_or_create(path: Path) -> str:
     """Return the secret in a file. If the file is missing, create it with a random secret.
 
     Raises:
-        ValueError: The path is not a regular file, or other users can access it.
+        ValueError: The path is not a regular text file, or other users can access it.
     """
     if not os.path.lexists(path):
         _create_secret(path)
+    return read_secret_file(path, opener=_open_private_file)
 
+
+def _open_private_file(path: str, flags: int) -> int:
+    """Open a file, or raise ValueError unless it is a regular one that only the user can access."""
     # Without O_NONBLOCK, opening a named pipe would hang.
-    descriptor = system.open(path, os.O_RDONLY | system.O_NONBLOCK)
-    with open(descriptor, "rb") as file:
-        is_regular_file = stat.S_ISREG(os.fstat(descriptor).st_mode)
-        is_private = is_regular_file and revoke_group_access(descriptor)
-        if not is_private:
-            raise ValueError(
-                "it must be a regular file that only you can access; delete it to get a new secret"
-            )
-        return file.read(MAX_FILE_BYTES).strip()
+    descriptor = system.open(path, flags | system.O_NONBLOCK)
+    is_regular_file = stat.S_ISREG(os.fstat(descriptor).st_mode)
+    if not is_regular_file or not revoke_group_access(descriptor):
+        os.close(descriptor)
+        raise ValueError(
+            "it must be a regular file that only you can access; delete it to get a new secret"
+        )
+    return descriptor
 
 
 def _create_secret(path: Path) -> None:

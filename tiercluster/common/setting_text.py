@@ -1,10 +1,13 @@
-"""Reads the text of settings as people type it: with stray spaces, line ends and commas."""
+"""Reads settings and secrets as people type and save them: with stray spaces, BOMs and commas."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import os
+from collections.abc import Callable, Mapping
 
 VARIABLE_PREFIX = "TIERCLUSTER_"
+MAX_SETTINGS_BYTES = 2**20
+MAX_SECRET_BYTES = 4096
 FLAG_WORDS = {
     **dict.fromkeys(("true", "1", "yes", "on"), True),
     **dict.fromkeys(("false", "0", "no", "off"), False),
@@ -20,6 +23,47 @@ def split_items(text: str) -> list[str]:
 def read_variable(environ: Mapping[str, str], name: str) -> str:
     """Return an environment variable without the white space around it; empty if it is unset.
 
-    A value that comes from a file, such as a Kubernetes secret, often ends in a line break.
+    A value that comes from a file, such as a Kubernetes secret, often ends in a line break, and
+    may begin with the file's byte order mark.
     """
-    return environ.get(name, "").strip()
+    return environ.get(name, "").removeprefix("\ufeff").strip()
+
+
+def read_settings_file(
+    path: str | os.PathLike[str],
+    max_bytes: int = MAX_SETTINGS_BYTES,
+    opener: Callable[[str, int], int] | None = None,
+) -> str:
+    """Return the text of a UTF-8 file, without its byte order mark.
+
+    Args:
+        path: The file, which may also be a pipe.
+        max_bytes: The limit on its size, because the path could be an endless device.
+        opener: As for `open`.
+
+    Raises:
+        ValueError: The file is unreadable, too long, or not UTF-8. The message does not quote it.
+    """
+    try:
+        with open(path, "rb", opener=opener) as file:
+            content = file.read(max_bytes + 1)
+    except OSError as error:
+        raise ValueError(f"cannot read {path}: {error.strerror}") from None
+
+    if len(content) > max_bytes:
+        raise ValueError(f"{path} exceeds the limit of {max_bytes} bytes")
+    try:
+        return content.decode("utf-8-sig")
+    except UnicodeDecodeError:
+        raise ValueError(f"{path} is not UTF-8 text: save it as UTF-8") from None
+
+
+def read_secret_file(
+    path: str | os.PathLike[str], opener: Callable[[str, int], int] | None = None
+) -> str:
+    """Return a password or a key from a file, trimmed as `read_variable` would trim it.
+
+    Raises:
+        ValueError: As for `read_settings_file`.
+    """
+    return read_settings_file(path, MAX_SECRET_BYTES, opener).strip()

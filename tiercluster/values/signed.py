@@ -21,6 +21,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from importlib import import_module
 from typing import Any, Final, NamedTuple
 
+from tiercluster.common.setting_text import read_variable
 from tiercluster.errors import SerializationError
 from tiercluster.platforms.memory import discard_pages
 
@@ -107,8 +108,7 @@ def find_secret(
     if hmac_key is not None:
         return Secret(checked_secrets(hmac_key))
 
-    # A secret that was read from a file often ends in a newline.
-    configured_key = environment.get(VARIABLE, "").strip() or from_credentials
+    configured_key = read_variable(environment, VARIABLE) or from_credentials
     if not configured_key:
         return None
     return Secret(checked_secrets(configured_key, name=VARIABLE))

@@ -20,7 +20,7 @@ from tiercluster.cli.exit_codes import Code, Stop
 from tiercluster.cli.suggestions import correction
 from tiercluster.common import addresses
 from tiercluster.common.credentials import credentials_in
-from tiercluster.common.setting_text import VARIABLE_PREFIX
+from tiercluster.common.setting_text import VARIABLE_PREFIX, read_settings_file
 from tiercluster.common.units import (
     exact_size,
 )
@@ -32,7 +32,6 @@ from . import disk_size, layout
 from .setting_values import choose_reader, read_paths, read_peers, read_size, trimmed
 
 DEFAULT_ORIGIN = "default"
-MAX_FILE_BYTES = 2**20
 MACHINE_NAME_CHARS = 64  # as in Linux
 RAFT_PORT_OFFSET = 100  # from the --listen port to the default Raft port
 MAX_PORT = 65535
@@ -278,25 +277,15 @@ def load(
     """
     given: dict[str, Given] = {}
     if file is not None:
-        given |= from_toml(_read_config_file(file), str(file))
+        try:
+            text = read_settings_file(file)
+        except ValueError as error:
+            raise ConfigError([str(error)]) from None
+        given |= from_toml(text, str(file))
     given |= from_env(environ)
     if flags is not None:
         given |= {name: Given(value, _flag_name(name)) for name, value in flags.items()}
     return combine(given)
-
-
-def _read_config_file(file: Path) -> str:
-    """Read a UTF-8 file, up to MAX_FILE_BYTES because the path could be an endless device."""
-    try:
-        with file.open("rb") as stream:
-            content = stream.read(MAX_FILE_BYTES + 1)
-        if len(content) > MAX_FILE_BYTES:
-            raise ConfigError([f"{file} exceeds the limit of {MAX_FILE_BYTES} bytes"])
-        return content.decode("utf-8-sig")
-    except OSError as error:
-        raise ConfigError([f"cannot read {file}: {error.strerror}"]) from error
-    except UnicodeDecodeError as error:
-        raise ConfigError([f"{file} is not UTF-8 text"]) from error
 
 
 def _flag_name(name: str) -> str:

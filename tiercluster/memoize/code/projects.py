@@ -10,6 +10,7 @@ See docs/design/keys.md#scripts.
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import stat
@@ -30,6 +31,8 @@ NAME_CHARS: Final = 12  # the length of a hash that names a repository
 _PROJECT_FILES = (".git", "pyproject.toml", "setup.py")
 _REMOTE = re.compile(r'^\[remote "(.+)"\]\n(?:[^\[\n].*\n|\n)*?\s*url *= *(.+)', re.MULTILINE)
 _REFLOG_ENTRY = re.compile(r"[0-9a-f]+ ([0-9a-f]+) ")  # the commits before and after
+
+_log = logging.getLogger("tiercluster")
 
 
 class Home(NamedTuple):
@@ -151,17 +154,33 @@ def _owner_may_edit_code(file_status: os.stat_result, code_status: os.stat_resul
 
 def _name_in_pyproject(folder: Path) -> str | None:
     """Return the project name that a folder's pyproject.toml declares, if any."""
-    text = _read_text_or_empty(folder / "pyproject.toml")
+    file = folder / "pyproject.toml"
+    text = _read_text_or_empty(file)
     if not text:
         return None
 
     import tomllib  # noqa: PLC0415 - slow to import, and many scripts have no such file
 
-    with suppress(tomllib.TOMLDecodeError):
-        match tomllib.loads(text):
-            case {"project": {"name": str(name)}} | {"tool": {"poetry": {"name": str(name)}}}:
-                return name
+    try:
+        document = tomllib.loads(text)
+    except (ValueError, RecursionError) as error:  # Includes huge numbers and very deep nesting.
+        _warn_of_invalid_toml(file, str(error))
+        return None
+
+    match document:
+        case {"project": {"name": str(name)}} | {"tool": {"poetry": {"name": str(name)}}}:
+            return name
     return None
+
+
+@lru_cache(MAX_HOMES)  # so that each problem is logged once
+def _warn_of_invalid_toml(file: Path, problem: str) -> None:
+    _log.warning(
+        "%s is not valid TOML: %s. The project's name cannot be read, so its scripts may not find "
+        "their stored results. Fix the file, and start the program again.",
+        file,
+        problem,
+    )
 
 
 def _repository_names(checkout: Path) -> Iterator[str]:
@@ -237,5 +256,5 @@ def _names_without_origin(git_directory: Path) -> Iterator[str]:
 def _read_text_or_empty(path: Path) -> str:
     """Return the text of a file; empty if the path is not a readable file."""
     with suppress(OSError, ValueError):
-        return path.read_text("utf-8", "replace") if path.is_file() else ""
+        return path.read_text("utf-8-sig", "replace") if path.is_file() else ""
     return ""

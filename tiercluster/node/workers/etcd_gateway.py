@@ -16,7 +16,7 @@ from typing import Any
 from tiercluster.cluster.net.tls import IsolatedSocket
 from tiercluster.common.addresses import join, split
 from tiercluster.common.clock import monotonic
-from tiercluster.common.setting_text import split_items
+from tiercluster.common.setting_text import read_secret_file, split_items
 from tiercluster.tiermap.etcd import EtcdError, b64, range_end
 
 CALL_TIMEOUT_S = 0.8  # timeout for each read, and for a complete response
@@ -26,7 +26,6 @@ MAX_REASON_CHARS = 200
 SCHEME = "etcd://"
 PORT = 2379
 MAX_NAME_BYTES = 128
-MAX_SECRET_BYTES = 4096
 AUTHORITY = "ca.crt"
 CERTIFICATE = "tls.crt"
 KEY = "tls.key"
@@ -119,14 +118,9 @@ def _load_tls_context(directory: Path) -> ssl.SSLContext | None:
 
 def _read_secret(file: Path) -> str:
     """Return a user name or password from a file, and raise `ValueError` if it is unusable."""
-    try:
-        with file.open("rb") as stream:
-            text = stream.read(MAX_SECRET_BYTES + 1).decode("utf-8-sig").rstrip("\r\n")
-    except (OSError, UnicodeDecodeError) as error:
-        raise ValueError(f"cannot read {file}: {error}") from None
-
-    if not 0 < len(text) <= MAX_SECRET_BYTES:
-        raise ValueError(f"{file} must contain a line of 1 to {MAX_SECRET_BYTES} characters")
+    text = read_secret_file(file)
+    if not text:
+        raise ValueError(f"{file} is empty: it must contain one line")
     return text
 
 
