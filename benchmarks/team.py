@@ -16,12 +16,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import Executor, ProcessPoolExecutor
 from contextlib import ExitStack
 from functools import partial
-from statistics import median, quantiles
+from statistics import quantiles
 from typing import NamedTuple
 
 from .harness.arrays import Call, Function, cached_on, noise, timed
 from .harness.publishing import table
-from .harness.rounds import OURS, Comparison, Run, Sample, cells, figure, typical
+from .harness.rounds import OURS, Comparison, Run, Sample, cells, typical
 from .harness.servers import KVROCKS, LAYOUTS, MB, MIB, REDIS, Cluster, Peer, Servers, Site
 
 MIX = {1000: 80, 30_000: 60, 250_000: 30, MB: 20, 4 * MB: 9, 16 * MB: 1}  # results in a batch
@@ -30,8 +30,6 @@ TIMES_MEMORY = 4
 REPEATS = 4  # calls for earlier results, for each new result
 SETTLE_S = 2.0  # the work that a server does so long after a turn still counts
 MAX_LOST_SHARE = 0.01  # a server with a disk that misses more has failed, and its figures mislead
-BUSY_SHARE = 0.5  # of a core: what the deployment guide plans for
-PACES = {"10 calls a second": 10, "1 call a second": 1, "1 call in 10 seconds": 0.1}
 
 CALLS = "Calls per CPU second"
 MEGABYTES = "MB per CPU second"
@@ -128,10 +126,7 @@ def _call(side: str, size_bytes: int, number: int) -> Call:
 
 
 def show(results: dict[str, Comparison]) -> dict[str, str]:
-    return {
-        "team": "\n\n".join(comparison_table(case, results[case]) for case in results),
-        "workers": table(workers_row(case, results[case][OURS]) for case in results),
-    }
+    return {"team": "\n\n".join(comparison_table(case, results[case]) for case in results)}
 
 
 def comparison_table(case: str, comparison: Comparison) -> str:
@@ -139,11 +134,3 @@ def comparison_table(case: str, comparison: Comparison) -> str:
     rows = [{case: name} | cells(comparison, name) for name in names]
     recomputed = {side: typical(values[RECOMPUTED]) for side, values in comparison.items()}
     return table([*rows, {case: RECOMPUTED} | recomputed])
-
-
-def workers_row(case: str, ours: dict[str, list[float]]) -> dict[str, str]:
-    row = {"Cluster": case, CALLS: typical(ours[CALLS]), MEGABYTES: typical(ours[MEGABYTES])}
-    for pace, calls_per_s in PACES.items():
-        workers = BUSY_SHARE * median(ours[CALLS]) / calls_per_s
-        row[f"Workers per core at {pace}"] = figure(float(f"{workers:.2g}"))
-    return row
