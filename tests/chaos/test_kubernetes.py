@@ -80,7 +80,7 @@ def test_credentials_are_rotated(machine: Kubernetes) -> None:
             machine.sh(f"""
                 cd deploy/kubernetes
                 tiercluster keygen --out credentials --rotate {step}
-                tar czf credentials.tgz -C credentials .
+                tar czf credentials.tgz --exclude hmac_key -C credentials .
                 kubectl apply -k .
                 {ROLLED_OUT}""")
 

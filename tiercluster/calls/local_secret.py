@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from tiercluster.common.credentials import HMAC_KEY_FILE
 from tiercluster.common.setting_text import read_secret_file
 from tiercluster.errors import SerializationError
 from tiercluster.operations.local_directory import LocalDirectory, default_parent
@@ -23,13 +24,11 @@ from tiercluster.values.signed import Secret, checked_secrets
 
 SECRET_BYTES: Final = 32  # stored in hexadecimal, so that it can be copied into a variable
 
-_PICKLE_SECRET_FILE = "hmac_key"
-
 
 class LocalSecret(Secret):
     """The user's signing secret, whose file is read or created when it is first needed."""
 
-    def __init__(self, directory: LocalDirectory, name: str = _PICKLE_SECRET_FILE) -> None:
+    def __init__(self, directory: LocalDirectory, name: str = HMAC_KEY_FILE) -> None:
         super().__init__()
         self._name = name
         self._directory = directory
@@ -78,7 +77,7 @@ def secret_path() -> Path:
     """Return the secret's path. It avoids ``~/.config``, which people often publish."""
     state = os.environ.get("XDG_STATE_HOME", "")
     parent = state if os.path.isabs(state) else os.path.expanduser("~/.local/state")
-    return Path(parent, "tiercluster", _PICKLE_SECRET_FILE)
+    return Path(parent, "tiercluster", HMAC_KEY_FILE)
 
 
 def _check_outside_caches(path: Path, directory: LocalDirectory) -> None:

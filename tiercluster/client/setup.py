@@ -20,7 +20,7 @@ from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.calls.lookups import LookupCounts
 from tiercluster.calls.public_names import shown_as
 from tiercluster.calls.results import Stats
-from tiercluster.common.credentials import credentials_or_default, hmac_key_in
+from tiercluster.common.credentials import credentials_or_default
 from tiercluster.common.units import Duration
 from tiercluster.errors import NeedsCluster
 from tiercluster.memoize.catalog.reports import (
@@ -146,7 +146,7 @@ class BaseClient[C: Connection | AsyncConnection](StandsFor):
             disk_cache=disk_options,
             persist=persist,
         )
-        secret = find_secret(hmac_key, os.environ, hmac_key_in(credentials_text))
+        secret = find_secret(hmac_key, os.environ, credentials_text)
         options = _with_project_options(replace(options, secret=secret), untracked, hash_by)
         options = _with_local_defaults(options)
         self._set_up_connection_and_threads(options)

@@ -20,6 +20,7 @@ from .setting_text import read_variable
 
 VARIABLE = "TIERCLUSTER_CREDENTIALS"
 PREFIX = "tiercluster1_"
+HMAC_KEY_FILE = "hmac_key"  # holds the secret for pickles in a directory of credentials
 KEY_BYTES = 32
 MAX_LINE_CHARS = 4096
 HOW_TO_GET = "`tiercluster keygen --client NAME --token`"
@@ -90,15 +91,6 @@ def parse_line(text: str) -> Line:
         )
     secret, *servers = (content[at : at + KEY_BYTES] for at in range(1, end, KEY_BYTES))
     return Line(secret, tuple(servers), content[end:])
-
-
-def hmac_key_in(credentials: str | None) -> bytes:
-    """Return the pickle-signing secret in a credentials line; empty for a directory or None.
-
-    Raises:
-        ValueError: The line is damaged.
-    """
-    return parse_line(credentials).hmac_key if credentials and is_line(credentials) else b""
 
 
 def _checked_content(text: str) -> bytes:

@@ -10,7 +10,7 @@ from typing import Any
 from tiercluster import Client, local
 from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.client.setup import api_of, with_codec
-from tiercluster.common.credentials import credentials_or_default, hmac_key_in
+from tiercluster.common.credentials import credentials_or_default
 from tiercluster.embedded.embedded_store import EmbeddedStore
 from tiercluster.errors import SerializationError
 from tiercluster.operations.local_directory import LocalDirectory
@@ -105,13 +105,12 @@ def client_arguments(
         )
 
     # Find the secret that signs the values: in the options, the environment or the credentials.
-    secret_in_credentials = b""
+    credentials = None
     if directory is None:
         credentials = credentials_or_default(arguments.get("credentials"))
-        secret_in_credentials = hmac_key_in(credentials)
     secret = arguments.pop("hmac_key", None)
     if secret is None:
-        secret = find_secret(None, os.environ, secret_in_credentials)
+        secret = find_secret(None, os.environ, credentials)
 
     # A local cache whose values may be unpickled always needs a secret.
     has_safe_serializer = arguments["serializer"] in SAFE_SERIALIZERS

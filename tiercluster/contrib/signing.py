@@ -23,7 +23,7 @@ from typing import Any, cast
 
 from tiercluster.calls.failures import NotSigned
 from tiercluster.calls.local_secret import LocalSecret
-from tiercluster.common.credentials import credentials_in, hmac_key_in
+from tiercluster.common.credentials import credentials_in
 from tiercluster.common.interrupts import raise_wrapped_interrupt
 from tiercluster.errors import SerializationError
 from tiercluster.values import sections, signed
@@ -37,6 +37,7 @@ from tiercluster.values.serializers import MIN_PICKLE_SECTION_BYTES, Serializer
 from tiercluster.values.signed import (
     VARIABLE,
     Binding,
+    DirectorySecret,
     Pickled,
     Secret,
     checked_secrets,
@@ -78,7 +79,7 @@ class SignedCodec(ValueCodec):
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the codec without its secret, which the copy gets from its file or variable."""
-        if isinstance(self._secret, LocalSecret):
+        if isinstance(self._secret, LocalSecret | DirectorySecret):
             return SignedCodec, (self._secret, self._serializer)
         if not isinstance(self._secret, _OptionSecret) or self._secret.keys() == _inherited_keys():
             return SignedCodec, (_InheritedSecret(), self._serializer)
@@ -200,7 +201,7 @@ class _InheritedSecret(Secret):
 
 
 def _inherited_keys() -> tuple[bytes, ...]:
-    secret = find_secret(None, os.environ, hmac_key_in(credentials_in(os.environ)))
+    secret = find_secret(None, os.environ, credentials_in(os.environ))
     return secret.keys() if secret else ()
 
 

@@ -21,7 +21,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from importlib import import_module
 from typing import Any, Final, NamedTuple
 
-from tiercluster.common.setting_text import read_variable
+from tiercluster.common.credentials import HMAC_KEY_FILE, is_line, parse_line
+from tiercluster.common.setting_text import read_secret_file, read_variable
 from tiercluster.errors import SerializationError
 from tiercluster.platforms.memory import discard_pages
 
@@ -30,6 +31,10 @@ from .limits import MAX_VALUE_BYTES
 from .sections import Buffer, Sliceable
 
 VARIABLE: Final = "TIERCLUSTER_HMAC_KEY"
+HOW_TO_GET_SECRET: Final = (
+    "get credentials that include the signing secret (`tiercluster keygen --client NAME` adds it), "
+    f"or set {VARIABLE} to a secret that all users of the cache share"
+)
 MIN_KEY_BYTES: Final = 16
 STEP_BYTES: Final = 32 * 2**20  # Arrays are authenticated in steps, so that other threads can run.
 
@@ -47,7 +52,7 @@ _HEADER_WITHOUT_ARRAYS = _ARRAYS_HEADER.pack(0, b"", b"")
 _NONCE = bytes(12)  # A constant nonce is safe, because each key is used only once.
 _BAD_SIGNATURE_MESSAGE = (
     "its pickle was not signed for this key with this client's secret, so it was not loaded; "
-    f"everyone who shares results needs the same {VARIABLE}"
+    f"everyone who shares results needs the same secret, in their credentials or in {VARIABLE}"
 )
 
 
@@ -92,26 +97,59 @@ class Secret:
         raise SerializationError("a secret cannot be pickled")
 
 
+class DirectorySecret(Secret):
+    """The secret in a directory of credentials.
+
+    If its file is unusable, only `keys` fails, so a client that needs no secret goes on working.
+    """
+
+    def __init__(self, file: str) -> None:
+        super().__init__()
+        self._file = file
+        self._problem: str | None = None
+        try:
+            self._keys = checked_secrets(read_secret_file(file), name="its content")
+        except ValueError as error:
+            self._problem = f"the secret file {file} cannot be used: {error}"
+
+    def keys(self) -> tuple[bytes, ...]:
+        if self._problem is not None:
+            raise SerializationError(self._problem)
+        return self._keys
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Leave the secret out: a copy reads the same directory on its own machine."""
+        return DirectorySecret, (self._file,)
+
+
 def find_secret(
-    hmac_key: HmacKey | None, environment: Mapping[str, str], from_credentials: bytes = b""
+    hmac_key: HmacKey | None, environment: Mapping[str, str], credentials: str | None = None
 ) -> Secret | None:
     """Return a client's signing secret from the first of three sources that has one, or None.
 
     Args:
         hmac_key: The client's argument of that name.
         environment: The environment variables.
-        from_credentials: The secret in the client's credential string, if any.
+        credentials: The client's token, or the directory of its credentials.
 
     Raises:
-        ValueError: The secret is too short.
+        ValueError: The secret is too short, or the token is damaged.
     """
     if hmac_key is not None:
         return Secret(checked_secrets(hmac_key))
 
-    configured_key = read_variable(environment, VARIABLE) or from_credentials
-    if not configured_key:
+    configured_key = read_variable(environment, VARIABLE)
+    if configured_key:
+        return Secret(checked_secrets(configured_key, name=VARIABLE))
+
+    if not credentials:
         return None
-    return Secret(checked_secrets(configured_key, name=VARIABLE))
+    if is_line(credentials):
+        key = parse_line(credentials).hmac_key
+        return Secret(checked_secrets(key)) if key else None
+
+    file = os.path.abspath(os.path.join(os.path.expanduser(credentials), HMAC_KEY_FILE))
+    return DirectorySecret(file) if os.path.lexists(file) else None
 
 
 # --- Signing and verifying ------------------------------------------------------------------------

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import pickle
+import shutil
+import stat
 from collections.abc import Callable
 from pathlib import Path
 
@@ -15,6 +17,7 @@ from tiercluster.client.setup import connection_of
 from tiercluster.cluster.net.curve_keys import CurveKeys, load_client_keys
 from tiercluster.common.credentials import MAX_LINE_CHARS, VARIABLE, parse_line
 from tiercluster.contrib.settings import client_arguments
+from tiercluster.errors import SerializationError
 from tiercluster.node.access.security import load_node_keys
 
 from .conftest import Run
@@ -72,6 +75,89 @@ def test_all_lines_share_one_secret_for_pickles_which_no_node_gets(
     monkeypatch.setenv(HMAC_KEY, "the team's own secret")
     assert secrets_of(Client(credentials=web)) == (b"the team's own secret",)
     assert parse_line(make_line()).hmac_key == b"the team's own secret"
+
+
+@pytest.mark.parametrize("variable", ["", "the team's own secret"], ids=["random", "given"])
+def test_a_directory_has_the_secret_of_its_line(
+    make_line: MakeLine, run: Run, monkeypatch: pytest.MonkeyPatch, variable: str
+) -> None:
+    monkeypatch.setenv(HMAC_KEY, variable)
+    run("keygen", "--out=keys", "--client=web")
+    copy = shutil.copytree("keys/clients/web", Path("copy"))
+    monkeypatch.delenv(HMAC_KEY)
+
+    expected = (variable.encode() or parse_line(make_line()).hmac_key,)
+    for credentials in (copy, "keys", make_line(client="ci")):
+        assert secrets_of(Client(credentials=credentials)) == expected
+    assert stat.S_IMODE((copy / "hmac_key").stat().st_mode) == 0o600
+
+
+@pytest.mark.usefixtures("make_line")
+def test_the_operator_has_a_secret_without_any_application(run: Run) -> None:
+    run("keygen", "--out=keys")
+    assert secrets_of(Client(credentials="keys"))
+
+
+@pytest.mark.usefixtures("make_line")
+def test_a_secret_from_the_variable_is_saved_only_for_an_application_that_gets_it(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(HMAC_KEY, "the team's own secret")
+    run("keygen", "--out=keys")
+    run("keygen", "--out=keys", "--client=web", "--no-pickles")
+    assert not list(Path("keys").rglob("hmac_key"))
+    assert "was saved" in run("keygen", "--out=keys", "--client=web").err
+
+
+def test_one_command_adds_the_secret_to_an_existing_directory_or_removes_it(
+    make_line: MakeLine, run: Run
+) -> None:
+    line, folder = make_line(), Path("keys/clients/web")
+    assert "removed from" in run("keygen", "--out=keys", "--client=web", "--no-pickles").err
+    run("keygen", "--out=keys", "--client=other")
+    assert secrets_of(Client(credentials=folder)) == ()
+
+    assert "written to" in run("keygen", "--out=keys", "--client=web").err
+    assert secrets_of(Client(credentials=folder)) == secrets_of(Client(credentials=line))
+    assert keys_of(Client(credentials=folder)) == keys_of(Client(credentials=line))
+    assert "written to" not in run("keygen", "--out=keys", "--client=web").err
+
+
+def test_a_mounted_directory_gives_its_secret_to_workers_without_pickling_it(
+    make_line: MakeLine,
+) -> None:
+    secret = parse_line(make_line()).hmac_key
+    file = Path("keys/clients/web/hmac_key")
+    file.symlink_to(file.rename("mounted").absolute())  # as in a Kubernetes volume
+    file.chmod(0o644)
+
+    with Client(**client_arguments({"credentials": "keys/clients/web"}, "shop")) as client:
+        pickled = pickle.dumps(client)
+    assert secret not in pickled
+    assert secrets_of(pickle.loads(pickled)) == (secret,)
+
+
+def test_a_damaged_secret_file_is_named_when_it_is_needed(make_line: MakeLine) -> None:
+    make_line()
+    Path("keys/clients/web/hmac_key").write_text("short")
+    assert keys_of(Client(credentials="keys/clients/web"))
+    with pytest.raises(SerializationError, match="web/hmac_key cannot be used"):
+        secrets_of(Client(credentials="keys/clients/web"))
+
+
+def test_a_full_rotation_replaces_the_secret_in_the_directories_that_have_it(
+    make_line: MakeLine, run: Run
+) -> None:
+    old = secrets_of(Client(credentials=make_line()))
+    make_line("--no-pickles", client="fork")
+    for step in ("start", "switch", "finish"):
+        run("keygen", "--out=keys", f"--rotate={step}")
+
+    new = secrets_of(Client(credentials="keys/clients/web"))
+    assert new not in (old, ())
+    assert secrets_of(Client(credentials="keys")) == new
+    assert secrets_of(Client(credentials="keys/clients/fork")) == ()
+    assert secrets_of(Client(credentials=make_line())) == new
 
 
 def test_an_adapter_signs_with_the_secret_of_its_line(make_line: MakeLine) -> None:

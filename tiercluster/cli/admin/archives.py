@@ -107,8 +107,8 @@ def export(
     if result.signed_pickles:
         print_note(
             f"signed pickles among them: {result.signed_pickles:,}. The secret that signed them "
-            "is not in the archive, so to import them, another user or machine needs the same "
-            f"{VARIABLE}, or --trust-pickles"
+            "is not in the archive, so importing them needs the same secret (in the credentials or "
+            f"in {VARIABLE}), or --trust-pickles"
         )
     for gap in result.gaps:
         print_note(f"warning: {gap}")

@@ -38,9 +38,10 @@ from tiercluster.cluster.net.curve_keys import (
     read_public,
     write_for_rotation,
 )
-from tiercluster.common.credentials import VARIABLE
+from tiercluster.common.credentials import HMAC_KEY_FILE, VARIABLE
 from tiercluster.common.files import replace_file
-from tiercluster.common.setting_text import split_items
+from tiercluster.common.setting_text import MAX_SECRET_BYTES, split_items
+from tiercluster.errors import SerializationError
 from tiercluster.node.access.rights import Rights
 from tiercluster.node.access.security import (
     CLIENTS,
@@ -53,7 +54,7 @@ from tiercluster.node.access.security import (
     public_key_text,
     rights_in,
 )
-from tiercluster.values.signed import checked_secrets, find_secret
+from tiercluster.values.signed import find_secret
 
 from .key_exports import export_keys, is_export_of
 
@@ -61,7 +62,6 @@ START = "start"
 SWITCH = "switch"
 FINISH = "finish"
 STEPS = (START, SWITCH, FINISH)
-HMAC_KEY = "hmac_key"  # the file with the secret for pickles; no node gets it
 DEFAULT_NODES = ("n1", "n2", "n3")
 _STEP_DESCRIPTIONS = {
     START: "created the next",
@@ -132,7 +132,10 @@ class OutOfOrder(Exception):
 @click.option(
     "--no-pickles",
     is_flag=True,
-    help="Leave the secret for signed pickles out of the token, for jobs that run untrusted code.",
+    help=(
+        "Leave the secret for signed pickles out of the --client's directory and token, for jobs "
+        "that run untrusted code."
+    ),
 )
 @json_flag
 def keygen(
@@ -156,9 +159,12 @@ def keygen(
     and lets one application read and write. A running node accepts a new application as soon as its
     directory has DIR/clients/NAME/client.key.
 
-    --token prints a token that contains everything one application needs, for
-    TIERCLUSTER_CREDENTIALS or a CI secret. It includes the secret for signed pickles:
-    TIERCLUSTER_HMAC_KEY if that is set, or else DIR/hmac_key, which is created if necessary.
+    --token prints the contents of DIR/clients/NAME as one line, for TIERCLUSTER_CREDENTIALS or a CI
+    secret.
+
+    The operator and each --client get the secret for signed pickles, also if their credentials
+    already exist. It is TIERCLUSTER_HMAC_KEY if that is set, or else DIR/hmac_key, which is created
+    if necessary.
 
     --read and --write restrict an application to these namespaces, and replace its earlier rights.
     Without either, a new application may use all namespaces.
@@ -197,8 +203,11 @@ def keygen(
         raise click.UsageError(
             "--read and --write need --client NAME, and cannot be combined with --rotate"
         )
-    can_print_token = token and len(clients) == 1 and not step
-    if (token or no_pickles) and not can_print_token:
+    if no_pickles and (step or not clients):
+        raise click.UsageError(
+            "--no-pickles needs --client NAME, and cannot be combined with --rotate"
+        )
+    if token and (step or len(clients) != 1):
         raise click.UsageError(
             "to print a token, pass --token and one --client NAME, without --rotate"
         )
@@ -210,7 +219,8 @@ def keygen(
     try:
         if step is None:
             made, kept = _create_missing_keys(out, nodes, clients, rights)
-            text = _encode_token(out, clients[0], has_hmac_key=not no_pickles) if token else ""
+            hmac_key = _hand_out_hmac_key(out, clients, kept, no_pickles=no_pickles)
+            text = _encode_token(out, clients[0], hmac_key) if token else ""
             _print_created_keys(out, made, kept, text, as_json)
         else:
             _rotate(out, nodes, clients, step, as_json)
@@ -304,7 +314,7 @@ def _print_created_keys(
     print_note("to get a client's credentials as a token, add --client NAME --token")
 
 
-def _encode_token(out: Path, client: str, has_hmac_key: bool) -> str:
+def _encode_token(out: Path, client: str, hmac_key: bytes | None) -> str:
     """Encode a client's credentials as a one-line token.
 
     Unlike a directory, a token cannot be updated at each step of a rotation. So once a rotation has
@@ -318,18 +328,76 @@ def _encode_token(out: Path, client: str, has_hmac_key: bool) -> str:
     if is_in_rotation(next_key_file):
         public, secret = read_pair(next_key_file.with_suffix(SECRET))
         keys = replace(keys, public=public, secret=secret)
-    return line_of(keys, _load_hmac_key(out) if has_hmac_key else b"")
+    return line_of(keys, hmac_key or b"")
+
+
+def _hand_out_hmac_key(
+    out: Path, clients: tuple[str, ...], kept: list[str], *, no_pickles: bool
+) -> bytes | None:
+    """Put the secret for pickles into the clients' directories, and return what they have now.
+
+    ``kept`` lists the key pairs that existed before, whose directories may be in use.
+    """
+    if not clients:
+        if find_secret(None, os.environ, os.fspath(out)) is None:
+            read_or_create(out / HMAC_KEY_FILE)  # for the operator
+        return None
+
+    hmac_key = None if no_pickles else _load_hmac_key(out)
+    for name in clients:
+        folder = out / CLIENTS / name
+        was_changed = _set_hmac_key(folder, hmac_key)
+        if was_changed and f"{CLIENTS}/{name}/{CLIENT}" in kept:
+            action = "removed from" if no_pickles else "written to"
+            print_note(
+                f"the secret for signed pickles was {action} {folder}: if an application uses "
+                "that directory, give it a new copy, and restart it"
+            )
+    return hmac_key
 
 
 def _load_hmac_key(out: Path) -> bytes:
-    """Return the secret that signs pickles, from the environment or else a file in ``out``."""
-    secret = find_secret(None, os.environ)
-    if secret is not None:
-        return secret.keys()[0]
+    """Return the secret that signs pickles, from the environment or else the operator's file.
+
+    If the operator has no such file yet, it is created. An existing one is never changed, since it
+    may be the only copy of its secret.
+    """
+    file = out / HMAC_KEY_FILE
+    secret = find_secret(None, os.environ, os.fspath(out))
+    if secret is None:
+        return read_or_create(file).encode()
+
     try:
-        return checked_secrets(read_or_create(out / HMAC_KEY), "its content")[0]
-    except ValueError as error:
-        raise ValueError(f"the secret file {out / HMAC_KEY} cannot be used: {error}") from None
+        hmac_key = secret.keys()[0]
+    except SerializationError as error:
+        raise ValueError(str(error)) from None
+    if len(hmac_key) >= MAX_SECRET_BYTES:
+        raise ValueError(
+            f"the secret for pickles is too long: the limit is {MAX_SECRET_BYTES} bytes"
+        )
+
+    if not os.path.lexists(file):
+        _set_hmac_key(out, hmac_key)
+        print_note(
+            f"the secret in TIERCLUSTER_HMAC_KEY was saved in {file}; to keep it off this disk, "
+            "delete that file, and create applications with --no-pickles"
+        )
+    return hmac_key
+
+
+def _set_hmac_key(folder: Path, hmac_key: bytes | None) -> bool:
+    """Give a directory of credentials this secret, or none. Return whether that was a change."""
+    file = folder / HMAC_KEY_FILE
+    old_content = file.read_bytes() if file.exists() else None
+    content = None if hmac_key is None else hmac_key + b"\n"
+    if content == old_content:
+        return False
+
+    if content is None:
+        file.unlink()
+    else:
+        replace_file(file, content, mode=0o600)
+    return True
 
 
 def _rotate(
@@ -371,12 +439,12 @@ def _rotate(
 
 
 def _rotate_hmac_key(out: Path, *, is_full: bool) -> None:
-    """In a full rotation, delete the secret for pickles, so that new tokens get a new secret.
+    """In a full rotation, replace the secret for pickles in all directories that have it.
 
     Unlike old keys, the old secret gets no grace period: whoever knows it may already have stored a
     malicious pickle.
     """
-    file = out / HMAC_KEY
+    file = out / HMAC_KEY_FILE
     if not is_full:
         if file.exists():
             print_note(
@@ -387,15 +455,22 @@ def _rotate_hmac_key(out: Path, *, is_full: bool) -> None:
 
     if find_secret(None, os.environ) is not None:
         print_note(
-            "set TIERCLUSTER_HMAC_KEY to a new secret yourself; otherwise, new tokens contain the "
-            "old secret for signing pickles"
+            "set TIERCLUSTER_HMAC_KEY to a new secret yourself, and run `keygen --client NAME` for "
+            "each application; otherwise, the new credentials have the old secret for pickles"
         )
-    if file.exists():
-        file.unlink()
-        print_note(
-            "new tokens get a new secret for signing pickles: pickled results are computed again, "
-            "and the caches of web frameworks start empty; all other values are kept"
-        )
+    folders = [folder for folder in application_folders(out) if (folder / HMAC_KEY_FILE).exists()]
+    if not file.exists() and not folders:
+        return
+
+    file.unlink(missing_ok=True)
+    hmac_key = _load_hmac_key(out)
+    for folder in folders:
+        _set_hmac_key(folder, hmac_key)
+    print_note(
+        "the new credentials have a new secret for signing pickles, which an application uses once "
+        "it is restarted: pickled results are computed again, and the caches of web frameworks "
+        "start empty; all other values are kept"
+    )
 
 
 def _copy_server_keys(out: Path, application: Path) -> None:

@@ -29,7 +29,7 @@ from tiercluster.calls.failures import NO_ROOM
 from tiercluster.calls.local_secret import existing_keys
 from tiercluster.client.client import Client, RunProcedure
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.common.credentials import credentials_in, hmac_key_in
+from tiercluster.common.credentials import credentials_in
 from tiercluster.errors import (
     AccessDenied,
     CannotWrite,
@@ -86,8 +86,7 @@ OTHER_SECRET: Final = (
     f"secret, or, {_HOW_TO_TRUST}"
 )
 NO_SECRET: Final = (
-    f"results are signed pickles: set {signed.VARIABLE} to the secret of the programs that will "
-    "read them"
+    f"results are signed pickles, and this client has no secret: {signed.HOW_TO_GET_SECRET}"
 )
 NO_VARIANT: Final = (
     f"some calls already have the maximum of {MAX_VARIANTS} results for other inputs, and an "
@@ -480,15 +479,12 @@ class Importer:
         secret in the cluster credentials from the environment.
         """
         local_directory = self._api.store.directory
-
-        cluster_key = None
-        if local_directory:
-            with suppress(ValueError):  # malformed credentials contain no secret
-                cluster_key = hmac_key_in(credentials_in(os.environ))
-
         keys = list(existing_keys(local_directory))
-        if cluster_key:
-            keys.append(cluster_key)
+
+        if local_directory:
+            with suppress(ValueError, SerializationError):  # damaged credentials have no secret
+                cluster_secret = signed.find_secret(None, {}, credentials_in(os.environ))
+                keys += cluster_secret.keys() if cluster_secret else ()
         return keys
 
     # --- writes -----------------------------------------------------------------------------------

@@ -39,7 +39,7 @@ from tiercluster.values.envelopes import Large
 from tiercluster.values.pieces import Piece
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import ValueCodec
-from tiercluster.values.signed import VARIABLE, Binding, Pickled, Secret
+from tiercluster.values.signed import HOW_TO_GET_SECRET, VARIABLE, Binding, Pickled, Secret
 
 if TYPE_CHECKING:
     from . import pickling
@@ -52,7 +52,7 @@ MAX_FAILURES: Final = 100  # failed reads that are remembered for explanations
 MAX_SEARCHED_BYTES: Final = 64 * 1024
 CLOCK_LAG_S: Final = 0.02  # the times of files come from a coarser clock
 
-_SET_SECRET = f"set {VARIABLE} to a secret that all users of the cache share, or pass hmac_key="
+_SET_SECRET = f"{HOW_TO_GET_SECRET}, or pass hmac_key="
 _RETURN_DATA = (
     "which every reader of the cache would get. Return only the data, such as response.json(), "
     "without the request, session or client"

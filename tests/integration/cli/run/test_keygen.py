@@ -329,7 +329,7 @@ def test_every_rotation_step_is_refused_without_keys(run: Run, tmp_path: Path, s
 
 def test_a_second_start_says_that_it_made_nothing(run: Run, keys: Path) -> None:
     start = ("keygen", "--out", str(keys), "--rotate", "start")
-    assert run(*start).err.startswith("now distribute")
+    assert run(*start).err.startswith("the new credentials have a new secret")
     assert run(*start).err.startswith("the next credentials already exist")
 
 
