@@ -9,6 +9,7 @@ from typing import Any
 from cachelib.base import BaseCache
 from cachelib.serializers import SimpleSerializer
 
+from tiercluster import Client
 from tiercluster.errors import CannotWrite, TierclusterError
 from tiercluster.values.serialization import MAX_INT, MIN_INT
 
@@ -62,6 +63,11 @@ class TierclusterCache(BaseCache):
                 self._client.ping()
             except TierclusterError as error:
                 raise RuntimeError(f"could not connect to the cluster: {error}") from error
+
+    @property
+    def client(self) -> Client:
+        """The underlying `Client`. It takes full keys, and its values are serialized."""
+        return self._client
 
     def _prefix(self) -> str:
         return self.key_prefix() if callable(self.key_prefix) else self.key_prefix

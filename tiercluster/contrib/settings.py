@@ -13,11 +13,10 @@ from tiercluster.client.setup import api_of, with_codec
 from tiercluster.common.credentials import credentials_or_default
 from tiercluster.embedded.embedded_store import EmbeddedStore
 from tiercluster.errors import SerializationError
-from tiercluster.operations.local_directory import LocalDirectory
 from tiercluster.operations.options import arguments_of_url
-from tiercluster.values.signed import find_secret
+from tiercluster.values.signed import DirectorySecret, Secret, find_secret
 
-from .signing import SignedCodec
+from .signing import AppendingCodec, SignedCodec
 
 Location = str | os.PathLike[str]  # addresses, a URL, or the directory of a local cache
 
@@ -59,9 +58,10 @@ def client_arguments(
     Options override the URL, which overrides the adapter's defaults. If there is a secret, all
     values are signed.
 
-    A local cache that was restored from elsewhere may hold anybody's pickles. So if the framework
-    or the serializer may unpickle, a directory always gets a secret: by default ``framework_keys``,
-    or else the user's own secret.
+    Others may have stored pickles in a cluster, or in a local cache that was restored from
+    elsewhere. So if the framework or the serializer may unpickle, the secret is by default
+    ``framework_keys``. A local cache then falls back on the user's own secret, but a cluster does
+    not, because machines would stop sharing their values.
 
     Args:
         options: Arguments of `Client`, and ``url``. Both ``nodes`` and ``url`` may be a URL or a
@@ -112,26 +112,36 @@ def client_arguments(
     if secret is None:
         secret = find_secret(None, os.environ, credentials)
 
-    # A local cache whose values may be unpickled always needs a secret.
+    # Without a configured secret, use one that is at hand if values may be unpickled.
+    is_configured = secret is not None and not isinstance(secret, DirectorySecret)
     has_safe_serializer = arguments["serializer"] in SAFE_SERIALIZERS
-    may_unpickle = unpickles or not has_safe_serializer
-    if secret is None and directory is not None and may_unpickle:
-        secret = framework_keys or _usable_secret(directory)
+    if secret is None and directory is not None and (unpickles or not has_safe_serializer):
+        secret = framework_keys or _usable_secret(LocalSecret(directory))
+    elif secret is None and not has_safe_serializer:
+        secret = framework_keys or None
+    elif isinstance(secret, DirectorySecret):
+        secret = _usable_secret(secret)
+    if secret is None:
+        return arguments
 
-    if secret is not None:
+    # Such a secret turns signing on unasked, so a cluster may have readers that do not sign yet.
+    stores_pickles = unpickles and arguments["serializer"] == serializer
+    if directory is None and stores_pickles and not is_configured:
+        arguments["serializer"] = AppendingCodec(secret, serializer)
+    else:
         arguments["serializer"] = SignedCodec(secret, arguments["serializer"])
     return arguments
 
 
-def _usable_secret(directory: LocalDirectory) -> LocalSecret:
-    """Read the user's secret now, so that the set-up fails, rather than every later request."""
-    secret = LocalSecret(directory)
+def _usable_secret(secret: Secret) -> Secret:
+    """Read a secret now, so that the set-up fails, rather than every later request."""
     try:
         secret.keys()
     except SerializationError as error:
-        raise ValueError(
-            f"{error}. Pass hmac_key, or set XDG_STATE_HOME to a private, writable directory"
-        ) from None
+        remedy = "fix that file"
+        if isinstance(secret, LocalSecret):
+            remedy = "set XDG_STATE_HOME to a private, writable directory"
+        raise ValueError(f"{error}. Pass hmac_key, or {remedy}") from None
     return secret
 
 

@@ -1,21 +1,14 @@
 """Values with a signature, for clusters that others can write to.
 
 Anyone who can write to a cache that is read with pickle can run code in its readers. With a secret
-that only the application knows, a value is checked before any serializer sees it. It is stored as
-
-    signature of (key, flags, value) | flags of the value | value
-
-Zeros after the flags keep the arrays of a value in sections aligned.
-
-That signature is an HMAC, which is slow for megabytes. So a pickle with large arrays is signed as
-the result of a cached function is (`values/signed.py`), and long bytes as if they were its array.
+that only the application knows, a value is checked before any serializer sees it.
+`values/signed_values.py` describes how it is stored.
 """
 
 # Why this is a codec and no serializer: docs/design/values.md#adapters.
 
 from __future__ import annotations
 
-import hmac
 import os
 import pickle
 from collections.abc import Collection, Iterable, Sequence
@@ -26,17 +19,16 @@ from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.common.credentials import credentials_in
 from tiercluster.common.interrupts import raise_wrapped_interrupt
 from tiercluster.errors import SerializationError
-from tiercluster.values import sections, signed
-from tiercluster.values.encodings import IN_SECTIONS, INT, RAW, Encoding
+from tiercluster.values import signed, signed_values
+from tiercluster.values.encodings import INT, RAW, Encoding
 from tiercluster.values.envelopes import Large, as_entry
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.pieces import Piece, view_of
-from tiercluster.values.sections import ALIGNMENT, Buffer
+from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import ValueCodec
 from tiercluster.values.serializers import MIN_PICKLE_SECTION_BYTES, Serializer
 from tiercluster.values.signed import (
     VARIABLE,
-    Binding,
     DirectorySecret,
     Pickled,
     Secret,
@@ -44,11 +36,6 @@ from tiercluster.values.signed import (
     find_secret,
 )
 
-SIGNATURE_BYTES = 32
-ALGORITHM = "sha256"
-
-# The result of `signed.sign` begins with this header of its first section. No HMAC looks like it.
-_SECTIONS_START = sections.join([[bytes(SIGNATURE_BYTES)]])[0]
 _NOT_SIGNED = "the value was not signed for this key with any hmac_key of this client"
 
 
@@ -75,14 +62,14 @@ class SignedCodec(ValueCodec):
         self.name = f"signed {self._plain.name}"
 
     def __copy__(self) -> SignedCodec:
-        return SignedCodec(self._secret, self._serializer)
+        return type(self)(self._secret, self._serializer)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the codec without its secret, which the copy gets from its file or variable."""
         if isinstance(self._secret, LocalSecret | DirectorySecret):
-            return SignedCodec, (self._secret, self._serializer)
+            return type(self), (self._secret, self._serializer)
         if not isinstance(self._secret, _OptionSecret) or self._secret.keys() == _inherited_keys():
-            return SignedCodec, (_InheritedSecret(), self._serializer)
+            return type(self), (_InheritedSecret(), self._serializer)
         raise SerializationError(
             "a client with hmac_key cannot be pickled, because that would expose the secret: "
             f"create it in each process, or put the secret in {VARIABLE}"
@@ -111,14 +98,35 @@ class SignedCodec(ValueCodec):
         if flags == INT:  # its owner must be able to increment it
             return buffers, flags
 
-        with_arrays = _as_pickle_with_arrays(buffers, flags)
-        if with_arrays is not None:
-            # A local cache maps a value in sections into memory, and compresses any other.
-            encoding = Encoding.CUSTOM if flags == RAW else Encoding.SIGNED_SECTIONS
-            return signed.sign(with_arrays, self._secret, _binding(encoded_key)), int(encoding)
+        return self._sign_new_value(buffers, flags, encoded_key)
 
-        body = (bytes((flags,)).ljust(_start_of_value(flags), b"\0"), *buffers)
-        return (_signature(self._secret.keys()[0], encoded_key, body), *body), int(Encoding.CUSTOM)
+    def _sign_new_value(
+        self, buffers: Sequence[Piece], flags: int, encoded_key: bytes
+    ) -> tuple[Sequence[Piece], int]:
+        """Like `sign`, but faster for the large arrays among a serializer's buffers."""
+        with_arrays = _as_pickle_with_arrays(buffers, flags)
+        if with_arrays is None:
+            return self.sign(buffers, flags, encoded_key)
+
+        # A local cache maps a value in sections into memory, and compresses any other.
+        encoding = Encoding.CUSTOM if flags == RAW else Encoding.SIGNED_SECTIONS
+        binding = signed_values.binding_of(encoded_key)
+        return signed.sign(with_arrays, self._secret, binding), int(encoding)
+
+    def sign(
+        self, buffers: Sequence[Piece], flags: int, encoded_key: bytes
+    ) -> tuple[Sequence[Piece], int]:
+        """Sign an encoded value, and return the buffers and the flags to store."""
+        signature = signed_values.signature_of(buffers, flags, self._secret.keys()[0], encoded_key)
+        return (signature, signed_values.header_of(flags), *buffers), int(Encoding.CUSTOM)
+
+    def needs_signature(self, data: Buffer, flags: int, encoded_key: bytes) -> bool:
+        """Return whether stored bytes lack a signature, and would be readable if they had one."""
+        if flags in (INT, Encoding.SIGNED, Encoding.SIGNED_SECTIONS):
+            return False
+        if flags == Encoding.CUSTOM and self.has_built_in_serializer:
+            return False  # It is signed already, though perhaps with another secret.
+        return not signed_values.is_signed(data, flags, self._secret.keys(), encoded_key)
 
     def encode_many(
         self, values: Collection[Any], encoded_keys: Sequence[bytes]
@@ -130,23 +138,22 @@ class SignedCodec(ValueCodec):
         """Verify a value's signature and decode it; NotSigned if no secret matches."""
         if flags == INT:  # Counters are not signed, because the nodes increment them.
             return self._plain.decode(data, flags)
-        if data[: len(_SECTIONS_START)] == _SECTIONS_START:
+        if signed_values.has_signed_arrays(data, flags):
             return self._decode_with_arrays(data, encoded_key)
 
-        signature = data[:SIGNATURE_BYTES]
-        body = memoryview(data)[SIGNATURE_BYTES:]
-        secrets = self._secret.keys()
-        for secret in secrets:
-            if hmac.compare_digest(signature, _signature(secret, encoded_key, (body,))):
-                value_flags = body[0]
-                return self._plain.decode(body[_start_of_value(value_flags) :], value_flags)
-        raise NotSigned(_NOT_SIGNED)
+        view = memoryview(data)
+        span = signed_values.find_signed_value(view, flags, self._secret.keys(), encoded_key)
+        if span is None:
+            raise NotSigned(_NOT_SIGNED)
+        return self._plain.decode(view[span.start : span.end], span.flags)
 
     def _decode_with_arrays(self, data: Buffer, encoded_key: bytes) -> Any:
         """Verify and decode a value that `signed.sign` has signed. Its arrays are not copied."""
         self._secret.keys()  # A missing secret has an error of its own.
         try:
-            stream, arrays = signed.verify(data, self._secret, _binding(encoded_key))
+            stream, arrays = signed.verify(
+                data, self._secret, signed_values.binding_of(encoded_key)
+            )
         except SerializationError:
             raise NotSigned(_NOT_SIGNED) from None
 
@@ -171,6 +178,40 @@ class SignedCodec(ValueCodec):
         encoded_keys: Sequence[bytes],
     ) -> Iterable[tuple[K, Any]]:
         return self._decode_each(keys, datas, flags, encoded_keys)
+
+
+class AppendingCodec(SignedCodec):
+    """Puts the signature behind a pickle, so that processes without a secret can still read it.
+
+    This is for secrets that an application gets without a change to its settings. While it is being
+    deployed, its other processes do not sign yet, and would fail on any other form.
+    """
+
+    def sign(
+        self, buffers: Sequence[Piece], flags: int, encoded_key: bytes
+    ) -> tuple[Sequence[Piece], int]:
+        if flags == RAW and self._serializer == "pickle":
+            # Other readers would take the signature for a part of plain bytes.
+            buffers = [pickle.dumps(bytes(view_of(buffers[0])), protocol=5)]
+            flags = int(Encoding.PICKLE)
+
+        if not _is_pickle(buffers, flags):
+            return super().sign(buffers, flags, encoded_key)
+        signature = signed_values.signature_of(buffers, flags, self._secret.keys()[0], encoded_key)
+        return (*buffers, signature), flags
+
+    def _sign_new_value(
+        self, buffers: Sequence[Piece], flags: int, encoded_key: bytes
+    ) -> tuple[Sequence[Piece], int]:
+        return self.sign(buffers, flags, encoded_key)  # The faster form needs a secret to be read.
+
+
+def _is_pickle(buffers: Sequence[Piece], flags: int) -> bool:
+    """Return whether an encoded value is a pickle, either our own or one that a framework made."""
+    if flags == RAW:  # The framework may have been given another serializer.
+        data = view_of(buffers[0])
+        return data[:1] == pickle.PROTO and data[-1:] == pickle.STOP
+    return flags in (Encoding.PICKLE, Encoding.PICKLE_SECTIONS)
 
 
 class _OptionSecret(Secret):
@@ -214,25 +255,3 @@ def _as_pickle_with_arrays(buffers: Sequence[Piece], flags: int) -> Pickled | No
     if flags == RAW and len(buffers[0]) >= MIN_PICKLE_SECTION_BYTES:
         return Pickled(stream=b"", arrays=[view_of(buffers[0])])
     return None
-
-
-def _binding(encoded_key: bytes) -> Binding:
-    """Return what a signature covers besides the value.
-
-    No encoded key begins with 0xFF. So a cached function never accepts what an adapter has signed,
-    nor the other way round.
-    """
-    assert encoded_key, "a signature must cover the key"
-    return Binding(b"\xff" + encoded_key, trace=b"")
-
-
-def _start_of_value(flags: int) -> int:
-    return ALIGNMENT - SIGNATURE_BYTES if flags in IN_SECTIONS else 1
-
-
-def _signature(secret: bytes, encoded_key: bytes, body: Iterable[Piece]) -> bytes:
-    assert encoded_key, "a signature must cover the key"
-    mac = hmac.new(secret, b"%d:%b" % (len(encoded_key), encoded_key), ALGORITHM)
-    for buffer in body:
-        mac.update(view_of(buffer))
-    return mac.digest()

@@ -124,6 +124,8 @@ def _describe_encoding(flags: int) -> str:
         return "bytes"
     if flags == SIGNED:
         return "pickle, which only its cached function loads"
+    if flags in (Encoding.CUSTOM, Encoding.SIGNED_SECTIONS):
+        return "a custom serializer, or signed by a framework's backend whose secret is needed"
     if flags in list(Encoding):
         return Encoding(flags).name.lower().removesuffix("_sections")
     return f"an unknown serializer (flags {flags})"

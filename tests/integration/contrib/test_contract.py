@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -213,10 +214,12 @@ def test_no_secret_is_needed_without_pickles(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("homeless")
 @pytest.mark.parametrize("adapter", [_django], indirect=True)
-def test_django_signs_a_directory_with_its_secret_key(adapter: Adapter, tmp_path: Path) -> None:
-    adapter.at(tmp_path, secrets=("old",)).write("k")
-    assert adapter.at(tmp_path, secrets=("new", "old")).read("k")
-    assert _is_refused(adapter.at(tmp_path, secrets=("new",)), "k")
+@pytest.mark.parametrize("is_local", [True, False])
+def test_django_signs_with_its_secret_key(adapter: Adapter, tmp_path: Path, is_local: bool) -> None:
+    make = partial(adapter.at, tmp_path) if is_local else adapter
+    make(secrets=("old",)).write("k")
+    assert make(secrets=("new", "old")).read("k")
+    assert _is_refused(make(secrets=("new",)), "k")
 
 
 def test_a_size_is_refused_for_a_cluster() -> None:

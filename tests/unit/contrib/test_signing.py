@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tiercluster.calls.failures import NotSigned
-from tiercluster.contrib.signing import SignedCodec
+from tiercluster.contrib.signing import AppendingCodec, SignedCodec
 from tiercluster.errors import SerializationError
 from tiercluster.values import signed
 from tiercluster.values.encodings import RAW, Encoding
@@ -69,3 +69,19 @@ def test_long_bytes_with_an_hmac_as_earlier_releases_stored_them_are_read() -> N
     body = bytes((RAW,)) + CONTENT
     signature = hmac.digest(SECRET, b"4:" + KEY + body, "sha256")
     assert SignedCodec(SECRET, "bytes").decode(signature + body, CUSTOM, KEY) == CONTENT
+
+
+@each_kind_of_value
+def test_an_appended_signature_covers_the_value_its_flags_and_its_key(value: Any) -> None:
+    buffers, flags = AppendingCodec(SECRET, "pickle").encode_buffers(value, KEY)
+    data = joined(buffers)
+    reader = SignedCodec(SECRET, "pickle")
+    assert reader.decode(data, flags, KEY) == CONTENT
+
+    changed = data[:1000] + b"!" + data[1001:]
+    for spoilt in changed, data[:-32], data + b".", data[:20], b"":
+        with pytest.raises(NotSigned):
+            reader.decode(spoilt, flags, KEY)
+    for other_flags, key in (RAW, KEY), (CUSTOM, KEY), (flags, b"\0other"):
+        with pytest.raises(NotSigned):
+            reader.decode(data, other_flags, key)

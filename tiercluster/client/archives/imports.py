@@ -56,7 +56,7 @@ from tiercluster.operations.interface import NotKept, PartGone
 from tiercluster.operations.operations import UNSTORED, Attachment, Mode, OnceStoreOp
 from tiercluster.operations.parts import PIECE_BYTES, read_manifest
 from tiercluster.operations.steps import Procedure
-from tiercluster.values import signed
+from tiercluster.values import signed, signed_values
 from tiercluster.values.encodings import COMPRESSED, ENVELOPE, MANIFEST, RAW, SIGNED, Encoding
 from tiercluster.values.envelopes import Large, Metadata, as_entry, in_envelope, is_manifest
 from tiercluster.values.keys import Space, decode_text, encode_namespace
@@ -409,16 +409,24 @@ class Importer:
     def _refuse_or_sign_pickle(self, item: _ImportItem, source_namespace: Space) -> None:
         """Decide whether a pickle may be imported, since loading it could run arbitrary code.
 
-        An unsigned pickle is refused unless the user trusts all pickles. A signed one needs a new
-        signature from this client. Values that are not pickles are left alone.
+        An unsigned pickle is refused unless the user trusts all pickles. A signed result needs a
+        new signature from this client. A value that a framework's adapter has signed with one of
+        our secrets is left alone, like any value that is not a pickle.
         """
         try:
-            encoding = self._open_value(item.entry).encoding
+            data, encoding = self._open_value(item.entry)
+            is_trusted = (
+                self._trust_pickles
+                or encoding not in _UNSIGNED_PICKLES
+                or signed_values.is_signed(
+                    data, encoding, self._trusted_keys, source_namespace.encode_key(item.entry.key)
+                )
+            )
         except Damaged:
             self._refuse(item, Outcome.UNTRUSTED, DAMAGED)
             return
 
-        if encoding in _UNSIGNED_PICKLES and not self._trust_pickles:
+        if not is_trusted:
             self._refuse(item, Outcome.UNTRUSTED, UNSIGNED)
             return
 
@@ -450,9 +458,8 @@ class Importer:
         if self._trust_pickles:
             expected_origin = None  # the old signature is not checked
         else:
-            trusted_keys = {*client_keys, *self._other_trusted_keys}
             old_binding = signed.Binding(source_namespace.encode_key(entry.key), entry.trace)
-            expected_origin = signed.Origin(trusted_keys, old_binding)
+            expected_origin = signed.Origin(self._trusted_keys, old_binding)
 
         # The trace ends with a signature of its own, which must be replaced too.
         signing_key = client_keys[0]
@@ -472,20 +479,23 @@ class Importer:
             self._refuse(item, Outcome.UNTRUSTED, OTHER_SECRET)
 
     @cached_property
-    def _other_trusted_keys(self) -> list[bytes]:
-        """The user's signing keys besides the client's own, whose signatures we trust too.
+    def _trusted_keys(self) -> list[bytes]:
+        """The user's signing keys, whose signatures we trust.
 
-        They are the secret of the user's local caches and, when importing into a local cache, the
-        secret in the cluster credentials from the environment.
+        They are the client's own, the secret of the user's local caches and, when importing into a
+        local cache, the secret in the cluster credentials from the environment.
         """
         local_directory = self._api.store.directory
-        keys = list(existing_keys(local_directory))
-
+        secrets = [self._api.options.secret]
         if local_directory:
-            with suppress(ValueError, SerializationError):  # damaged credentials have no secret
-                cluster_secret = signed.find_secret(None, {}, credentials_in(os.environ))
-                keys += cluster_secret.keys() if cluster_secret else ()
-        return keys
+            with suppress(ValueError):  # a damaged token has no secret
+                secrets.append(signed.find_secret(None, {}, credentials_in(os.environ)))
+
+        keys = set(existing_keys(local_directory))
+        for secret in filter(None, secrets):
+            with suppress(SerializationError):  # its file is unusable
+                keys.update(secret.keys())
+        return list(keys)
 
     # --- writes -----------------------------------------------------------------------------------
 
