@@ -12,6 +12,7 @@ from .harness import publishing
 from .harness.rounds import MIN_ROUNDS, Run
 
 BENCHMARKS = {
+    "workday": "a team's jobs from launch to exit, beside Redis and zstd (needs root)",
     "links": "real results over links of ordinary speed, beside Redis and zstd (needs root)",
     "jobs": "whole scripts with local(), beside joblib and diskcache",
     "sizes": "results of 1 KB to 100 MB with local(), beside joblib and diskcache",
@@ -23,6 +24,7 @@ BENCHMARKS = {
     "repair": "the time to replace the copies of a dead disk",
     "failover": "the picture of a disk that fails under load",
 }
+FEWER_ROUNDS = {"workday": 3}  # Each of its rounds takes a minute.
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -32,7 +34,7 @@ def parse_arguments() -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("name", nargs="?", choices=BENCHMARKS, metavar="NAME")
-    parser.add_argument("--rounds", type=int, default=MIN_ROUNDS, help="of each comparison")
+    parser.add_argument("--rounds", type=int, help="of each comparison")
     parser.add_argument("--only", default="", metavar="TEXT", help="the cases with it in the name")
     parser.add_argument("--directory", default="/var/tmp", help="on the disk to be used")
     modes = parser.add_mutually_exclusive_group()
@@ -43,8 +45,12 @@ def parse_arguments() -> argparse.Namespace:
     if chosen.name is None:
         parser.print_help()
         parser.exit()
-    if chosen.save and (chosen.only or chosen.rounds < MIN_ROUNDS):
-        parser.error(f"--save needs all cases, and {MIN_ROUNDS} rounds or more")
+
+    min_rounds = FEWER_ROUNDS.get(chosen.name, MIN_ROUNDS)
+    if chosen.rounds is None:
+        chosen.rounds = min_rounds
+    if chosen.save and (chosen.only or chosen.rounds < min_rounds):
+        parser.error(f"--save needs all cases, and {min_rounds} rounds or more")
     if sys.platform != "linux" and not chosen.redraw:
         parser.error("the benchmarks need Linux")
     return chosen

@@ -59,5 +59,9 @@ class Link(ExitStack):
         """Return how much the client has received so far."""
         return int(psutil.net_io_counters(pernic=True)["client"].bytes_recv)
 
+    def sent_bytes(self) -> int:
+        """Return how much the client has sent so far."""
+        return int(psutil.net_io_counters(pernic=True)["client"].bytes_sent)
+
     def _run(self, end: str, command: str) -> None:
         subprocess.run([*self._launchers[end], *command.split()], check=True)

@@ -23,6 +23,7 @@ PEERS = {
     "links": ["redis-server", "tc"],
     "small": ["redis-server"],
     "team": ["redis-server", "kvrocks"],
+    "workday": ["redis-server", "tc"],
 }
 
 
@@ -35,10 +36,14 @@ def quick_run(*arguments: str) -> str:
 @pytest.mark.linux
 @pytest.mark.parametrize("name", sorted(BENCHMARKS.keys() - {"jobs"}))
 def test_a_benchmark_runs(name: str) -> None:
+    from benchmarks.harness.links import can_shape_links
+
     if not all(map(shutil.which, PEERS.get(name, []))):
         pytest.skip(f"needs {' and '.join(PEERS[name])}")
     if name in ("disks", "links") and not throttling.can_throttle():
         pytest.skip("needs root, and the I/O controller of cgroup v1 or v2")
+    if name == "workday" and not can_shape_links():
+        pytest.skip("needs root, and iproute2")
     assert "Measured on" in quick_run(name)
 
 
@@ -160,6 +165,19 @@ def test_the_mean_of_real_results_leaves_out_random_numbers() -> None:
     assert "| 1 Gbit/s, store | 2.0 | 8.0 | 4.0 | 0.25 (0.25 to 0.25) | 0.50 " in shown["links"]
     assert "| Random numbers | 900 |" in shown["link-details"]
     assert "8.0 ms" in shown["real-results.svg"]
+
+
+@pytest.mark.slow
+def test_the_ratio_of_the_whole_day_is_that_of_each_rounds_totals() -> None:
+    from benchmarks import workday
+
+    def side(rounds: list[float]) -> dict[str, list[float]]:
+        quantities = ("Cache", "Job", "MB")
+        return {f"{quantity}: {step}": rounds for quantity in quantities for step in workday.STEPS}
+
+    ours = side([1.0, 1.0]) | {"Cache: Its rerun": [1.0, 8.0]}
+    shown = workday.show({"1 Gbit/s": {OURS: ours, workday.PEER: side([2.0, 2.0])}})
+    assert "day** | 10 | 14 | 0.75 (0.50 to 1.00) | 7.0 / 14 | 7.0 / 14 |" in shown["workday"]
 
 
 def test_the_documentation_shows_the_recorded_runs() -> None:
