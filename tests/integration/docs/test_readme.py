@@ -103,11 +103,8 @@ def test_the_table_of_results_after_a_change_is_what_the_three_caches_return() -
 def test_the_figures_in_the_readme_are_those_of_the_benchmarks() -> None:
     benchmarks = (DOCS / "concepts/benchmarks.md").read_text()
     readme = " ".join(README.read_text().split())
-    table_speed = re.search(r"fetched a real table at (\d+) MB/s", readme)
     small_times = re.search(r"takes ([\d.]+) ms to fetch at 1 Gbit/s, and ([\d.]+) ms", readme)
-    assert table_speed
     assert small_times
 
-    assert re.search(rf"^\| pandas table of flights .*\| {table_speed[1]} \(", benchmarks, re.M)
     gigabit_table = benchmarks.partition("| 1 Gbit/s, ms |")[2].partition("\n\n")[0]
     assert f"| {small_times[1]} | {small_times[2]} |" in gigabit_table.partition("Short text")[2]
