@@ -35,3 +35,11 @@ def test_a_function_whose_result_is_refused_is_listed(
 
     (listed,) = cache.functions()
     assert reason in listed.uncached
+
+
+def test_a_function_that_returns_a_coroutine_is_listed(project: Project, cache: Client) -> None:
+    body = "import asyncio; return asyncio.sleep(0)"
+    project.load(PROGRAM, decorator="cached", body=body).f([1, 2]).close()
+
+    (listed,) = cache.functions()
+    assert listed.uncached == "it returns a coroutine"

@@ -205,6 +205,8 @@ class CallLoader:
             return Outcome(timed.value, Status.NOT_STORED, INPUTS_CHANGED)
         reason = reason_not_to_store(self._decorated, timed.value)
         if reason is not None:
+            if reason != EXCLUDED:  # which the user has asked for
+                yield from self._context.explainer.catalog.record_uncached_call(reason)
             return Outcome(timed.value, Status.NOT_STORED, reason)
 
         return (yield from self._attach_used_inputs(run, timed, metadata))
