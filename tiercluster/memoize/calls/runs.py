@@ -31,7 +31,6 @@ from tiercluster.memoize.inputs.earlier_runs import CONNECTIONS, LIBRARY_VARIABL
 from tiercluster.memoize.inputs.generators import holds_random_query
 from tiercluster.memoize.inputs.input_checks import InputChecker
 from tiercluster.memoize.inputs.job_wrappers import OLDER_PROCESSES, OLDER_THREADS
-from tiercluster.memoize.inputs.named_files import CallStrings
 from tiercluster.memoize.inputs.recording import Recording
 from tiercluster.memoize.inputs.traces import (
     MAX_CACHED_TRACES,
@@ -167,8 +166,9 @@ class DefaultKeyRun:
         self._call = call
         self._workers = WorkerDetector()
 
-        # The reasons not to store the result.
-        self._hidden_inputs = self._find_outdated_helper_values(call)
+        # The reasons not to store the result. A helper under `functools.cache` is one, if it holds
+        # a value from outdated inputs.
+        self._hidden_inputs = list(check_memos(self._settings, call, guessed={}, seen={}))
 
         # Copying `sys.modules` is slow, and needed only if the function may import more modules.
         self._modules_before = sys.modules.copy() if call.modules_to_import else None
@@ -176,34 +176,27 @@ class DefaultKeyRun:
         # The watch records what the function reads, except for what the user has excluded.
         self._exclusions = Exclusions(scheme.input_checker, scheme.arguments.excluded_paths(call))
         self._watch = Watch(self._exclusions)
-        self._include_cached_calls_in_threads()
+
+        # The cached calls in any threads that the function starts are part of this run.
+        follow_into_threads(self._watch)
+        flights.follow_into_threads(self._watch)
 
         # These track values that helpers keep in memory, and modules that are imported by name.
         self._loaders = Loaders(call, self._watch, current_inheritance())
         self._plugins = PluginInputs(scheme, call, self._watch)
 
-        self._record_path_arguments_outside_key()
-        _discard_pending_generator_states()
-        self._random_generators = DrawDetector()
-
-    def _find_outdated_helper_values(self, call: Call) -> list[HiddenInput]:
-        """Report each helper under `functools.cache` that holds a value from outdated inputs."""
-        return list(check_memos(self._settings, call, guessed={}, seen={}))
-
-    def _include_cached_calls_in_threads(self) -> None:
-        """Treat the cached calls in any threads that the function starts as part of this run."""
-        follow_into_threads(self._watch)
-        flights.follow_into_threads(self._watch)
-
-    def _record_path_arguments_outside_key(self) -> None:
-        """Note what is now at each path argument, so that we can tell which files the run adds.
-
-        This is for folders and for paths that do not exist yet. The key already covers files.
-        """
-        call = self._call
+        # Note what is now at each path argument, so that we can tell which files the run adds. This
+        # is for folders and for paths that do not exist yet. The key already covers files.
         for path in call.paths:
             if call.is_watched and path not in call.files:
                 self._watch.record_path_argument(path)
+
+        # Checking a stored result notes the states that a hit gives to the random generators. If
+        # the result then failed to load, they are still there, and must not be applied.
+        scope = current_scope.get()
+        if scope is not None:
+            scope.generator_states.clear()
+        self._random_generators = DrawDetector()
 
     def compute(self, step: Compute) -> Procedure[Any]:
         """Have the user's function called, and record its inputs unless it has ``watch=False``."""
@@ -227,20 +220,6 @@ class DefaultKeyRun:
         Raises:
             SerializationError: An input has changed, or could not be observed throughout the run.
         """
-        self._check_watch_was_uninterrupted()
-
-        # We cannot observe worker processes, so some of the checks below are stricter with them.
-        self._watch.has_workers |= self._workers.have_workers_existed()
-
-        yield from self._check_arguments_and_code_unchanged()
-        call_after = yield from self._check_external_inputs_unchanged()
-        self._check_no_hidden_imports(call_after)
-
-        if self._watch.has_workers:
-            self._remember_code_of_workers(call_after)
-        return call_after
-
-    def _check_watch_was_uninterrupted(self) -> None:
         if self._watch.interruption is not None:
             raise SerializationError(
                 f"{self._watch.interruption} while the function was running, so tiercluster could "
@@ -248,22 +227,28 @@ class DefaultKeyRun:
                 "notice when they change"
             )
 
-    def _check_arguments_and_code_unchanged(self) -> Procedure[None]:
-        """Hash the call's arguments, code and libraries again, and raise if any has changed."""
+        # We cannot observe worker processes, so some of the checks below are stricter with them.
+        self._watch.has_workers |= self._workers.have_workers_existed()
+
+        # Hash the arguments, code and libraries again.
         was_hashing_slow = self._call.check_s > NOTICEABLE_CHECK_S
         if was_hashing_slow:  # It will be as slow again, so let other tasks run first.
             yield from yield_to_event_loop()
-
         self._scheme.arguments.check_unchanged(self._call)
         self._scheme.code.check_unchanged(self._call)
         self._scheme.libraries.check_unchanged(self._call)
 
-    def _check_external_inputs_unchanged(self) -> Procedure[Call]:
-        """Check the call's files and ``depends_on=`` entries, and return the call as it is now."""
+        # Read the call's files and its ``depends_on=`` entries again.
         call_after = yield from self._reread_external_inputs()
         has_external_inputs = call_after is not self._call
         if has_external_inputs:
             check_external_inputs(self._call, call_after, self._watch)
+        self._check_no_hidden_imports(call_after)
+
+        # Note which code any new worker processes have, since they may outlive a change to it.
+        if self._watch.has_workers:
+            code_digests = [code.digest for code in call_after.reachable_code]
+            self._workers.remember_new_workers(self._watch.began_ns, code_digests)
         return call_after
 
     def _reread_external_inputs(self) -> Procedure[Call]:
@@ -273,11 +258,6 @@ class DefaultKeyRun:
 
     def _may_have_used_other_processes(self, call: Call) -> bool:
         return self._watch.has_workers or not call.library_packages.isdisjoint(REMOTE_EXECUTORS)
-
-    def _remember_code_of_workers(self, call: Call) -> None:
-        """Note which code the new worker processes have, since they may outlive a change to it."""
-        code_digests = [code.digest for code in call.reachable_code]
-        self._workers.remember_new_workers(self._watch.began_ns, code_digests)
 
     def _check_no_hidden_imports(self, call: Call) -> None:
         """Raise SerializationError if the run may have executed a module that the key lacks.
@@ -310,17 +290,12 @@ class DefaultKeyRun:
             return
 
         new_modules = _user_modules_loaded_since(self._modules_before)
-        new_modules += self._find_lazily_loaded(already_found=new_modules)
+
+        # A package with a ``__getattr__`` may load ``package.name`` only when it is first used.
+        other_names = self._call.modules_to_import.difference(new_modules)
+        new_modules += sorted(filter(is_loaded, other_names))
         if new_modules:
             yield from catalog.add_imports(self._scheme.imports_id(calls), new_modules, ttl_s)
-
-    def _find_lazily_loaded(self, already_found: Sequence[str]) -> list[str]:
-        """Return any other names that were waiting to be imported before the run, and now are.
-
-        A package with a ``__getattr__`` may load ``package.name`` only when it is first used.
-        """
-        candidates = self._call.modules_to_import.difference(already_found)
-        return sorted(filter(is_loaded, candidates))
 
     def add_late_imports_to_key(self, error: ImportedLate) -> Procedure[Call]:
         """Derive the key again, so that it covers the modules that the function has imported.
@@ -363,58 +338,70 @@ class DefaultKeyRun:
         if self._call.is_watched:
             inputs_per_result = yield from self._collect_inputs(call, result, items)
         else:
-            inputs_per_result = self._collect_inputs_of_unwatched_run(call, items)
+            # ``watch=False`` records no files or variables. But a helper that holds an outdated
+            # value still keeps the results from being stored.
+            self._hidden_inputs += check_memos(self._settings, call, guessed={}, seen={})
+            inputs_per_result = [()] * _count_results(items)
 
-        yield from self._inherit_from_calls_in_other_processes(call)
-        common_trace = self._build_common_trace(call, is_batch=bool(items))
-        return self._pack_traces(common_trace, inputs_per_result)
+        # We cannot see the cached calls in other processes. So assume one for each cached function
+        # that the code uses, and let the result depend on it.
+        has_workers = self._may_have_used_other_processes(call)
+        inheritance = current_inheritance()
+        if has_workers and inheritance is not None:
+            for code in call.reachable_code:
+                sources = (callee._as_source() for callee in code.definitions.cached_functions)
+                for source in filter(None, sources):
+                    yield from inheritance.add_calls_in_workers(source)
 
-    def _collect_inputs_of_unwatched_run(
-        self, call: Call, items: Sequence[Any]
-    ) -> list[tuple[Input, ...]]:
-        """Return no inputs for each result, since ``watch=False`` records no files or variables.
-
-        A helper that holds an outdated value still keeps the results from being stored.
-        """
-        self._hidden_inputs += self._find_outdated_helper_values(call)
-        no_inputs: tuple[Input, ...] = ()
-        return [no_inputs] * _count_results(items)
-
-    def _pack_traces(
-        self, common_trace: Trace, inputs_per_result: Sequence[tuple[Input, ...]]
-    ) -> list[bytes]:
-        """Serialize each result's trace. Equal traces, as is usual in a batch, are packed once."""
-        distinct_inputs = dict.fromkeys(inputs_per_result)
-        trace_by_inputs = {
-            inputs: self._pack_trace(common_trace, inputs) for inputs in distinct_inputs
-        }
-        return [trace_by_inputs[inputs] for inputs in inputs_per_result]
-
-    def _build_common_trace(self, call: Call, *, is_batch: bool) -> Trace:
-        """List what all results of the run depend on, such as libraries and random generators.
-
-        Raises:
-            HasHiddenInputs: The run has an input that no hit could check.
-        """
+        is_batch = bool(items)
         used_network = self._has_used_network(call)
         random_use = self._random_generators.describe(
             call, used_by_hits=self._watch.generators, used_network=used_network, is_batch=is_batch
         )
-        self._check_no_hidden_inputs(call, unrepeatable_random_draws=random_use.hidden_inputs)
 
-        has_workers = self._may_have_used_other_processes(call)
+        # Refuse a result that may depend on something that no hit could check, unless the user has
+        # listed that in ``untracked=``. Only watching shows what ``import_module(name)`` loads.
+        has_seen_all_imports = self._call.is_watched and not self._watch.has_workers
+        hidden_inputs = [
+            *self._hidden_inputs,
+            *random_use.hidden_inputs,
+            *find_missing_dependencies(call),  # ``depends_on=`` may have a typo
+            *find_other_caches(call, list(self._watch.read)),  # such as joblib's
+            *(() if has_seen_all_imports else call.computed_imports),
+            # The run may have unpickled objects whose classes are not in the key.
+            *self._scheme.code.find_code_outside_key(call, self._watch.unpickled),
+        ]
+        undeclared = [
+            hidden
+            for hidden in hidden_inputs
+            if hidden.name is None or not self._exclusions.excludes_name(hidden.name)
+        ]
+        if undeclared:
+            raise HasHiddenInputs(self._settings.name, undeclared)
+
+        # All results depend on the secrets that the key leaves out, on the libraries that the code
+        # names, and on those that only the run has shown.
         libraries = self._libraries.record(call, has_workers=has_workers)
-        return Trace(
-            inputs=(
-                *random_use.inputs,
-                *self._find_inputs_outside_key(call, libraries.used),
-                *self._exclusions.used_patterns_as_inputs(),
-            ),
+        inputs = [*random_use.inputs]
+        inputs += (secret_input(name, value) for name, value in sorted(call.secrets.items()))
+        if self._watch.libraries:
+            shown_by_run = read_versions(self._watch.libraries)
+            inputs += (library for library in shown_by_run if library not in libraries.used)
+        inputs += self._exclusions.used_patterns_as_inputs()
+        common_trace = Trace(
+            inputs=tuple(inputs),
             libraries=libraries,
             generator_changes=tuple(random_use.changes),
             used_network=used_network,
             streams_read=self._scheme.arguments.find_streams_read(self._call, is_batch=is_batch),
         )
+
+        # Equal traces, as are usual in a batch, are packed only once.
+        trace_by_inputs = {
+            own_inputs: self._pack_trace(common_trace, own_inputs)
+            for own_inputs in dict.fromkeys(inputs_per_result)
+        }
+        return [trace_by_inputs[own_inputs] for own_inputs in inputs_per_result]
 
     def _collect_inputs(
         self, call: Call, result: Any, batch_items: Sequence[Any]
@@ -425,11 +412,38 @@ class DefaultKeyRun:
         could not see, and then hashes them all. It returns the inputs of each item of a batch, or
         of the only result of a single call.
         """
-        self._record_settings_of_reused_clients(call)
-        call_with_plugins = self._record_plugins(call, batch_items)
-        strings = self._collect_possible_paths(call, call_with_plugins, batch_items)
-        self._note_unobservable_uses(call, strings)
-        self._record_files_behind_kept_values(call, call_with_plugins, batch_items)
+        # An API client reads variables such as ``OPENAI_BASE_URL`` only once, but they
+        # affect every later result. They are remembered both by function and by library, and any
+        # name that the code uses may be that of a library.
+        if not LIBRARY_VARIABLES.is_empty:
+            for code in call.reachable_code:
+                possible_libraries = code.names.read | code.names.identifiers
+                functions = code.definitions.functions
+                for name in LIBRARY_VARIABLES.recall(functions, possible_libraries):
+                    self._watch.record_variable(name, os.environ.get(name), Caller.LIBRARY)
+
+        # Add the modules that the run has imported by name, with their code and their libraries.
+        call_with_plugins = self._plugins.record(call, batch_items)
+        self._watch.libraries.update(call_with_plugins.library_modules - call.library_modules)
+
+        # Native code opens files unseen, so any string that the function had may be a path.
+        extra_values = (*batch_items, *self._environment_values(call))
+        strings = collect_call_strings(self._settings.function, call_with_plugins, extra_values)
+
+        # The call's values reveal two more things that the watch cannot see: random draws in a
+        # Polars query, and a ``queue.put`` that may hand work to a thread that we do not observe.
+        values = [*strings.argument_values, *strings.variable_values]
+        if "polars" in call.library_packages and holds_random_query(values):
+            self._watch.generators.add("polars")
+        may_call_put = "put" in strings.identifiers
+        if may_call_put and any(type(value) in _UNWATCHED_QUEUES for value in values):
+            self._watch.has_unwatched_thread = True
+
+        # A helper such as ``load_model()`` may have kept what it read in an earlier run.
+        passed_values = [*batch_items, *(argument.value for argument in call.arguments)]
+        self._hidden_inputs += self._loaders.record(
+            call_with_plugins, passed_values, self._plugins.helpers_filled_before
+        )
 
         # Hashing the inputs reads files, which an async client does in a thread.
         checker = self._scheme.input_checker_for(call)
@@ -437,45 +451,8 @@ class DefaultKeyRun:
         hash_inputs = partial(recording.collect_inputs, result, batch_items)
         inputs_per_result: list[tuple[Input, ...]] = yield FileWork(hash_inputs)
 
-        self._note_uncheckable_inputs(call, call_with_plugins, recording)
-        if not batch_items:
-            warn_about_overwritten_outputs(self._scheme, call, inputs_per_result[0])
-        return inputs_per_result
-
-    def _record_plugins(self, call: Call, batch_items: Sequence[Any]) -> Call:
-        """Record the inputs of modules imported by name, and return the call with their code."""
-        call_with_plugins = self._plugins.record(call, batch_items)
-        libraries_of_plugins = call_with_plugins.library_modules - call.library_modules
-        self._watch.libraries.update(libraries_of_plugins)
-        return call_with_plugins
-
-    def _collect_possible_paths(
-        self, call: Call, call_with_plugins: Call, batch_items: Sequence[Any]
-    ) -> CallStrings:
-        """Collect the strings that the function had access to, since any of them may be a path.
-
-        That is how we find the files that native code opens, which the watch does not see.
-        """
-        extra_values = (*batch_items, *self._environment_values(call))
-        return collect_call_strings(self._settings.function, call_with_plugins, extra_values)
-
-    def _record_files_behind_kept_values(
-        self, call: Call, call_with_plugins: Call, batch_items: Sequence[Any]
-    ) -> None:
-        """Record the files from which values in memory were loaded, if the run has used those.
-
-        A helper such as ``load_model()`` may have kept what it read in an earlier run.
-        """
-        passed_values = [*batch_items, *(argument.value for argument in call.arguments)]
-        self._hidden_inputs += self._loaders.record(
-            call_with_plugins, passed_values, self._plugins.helpers_filled_before
-        )
-
-    def _note_uncheckable_inputs(
-        self, call: Call, call_with_plugins: Call, recording: Recording
-    ) -> None:
-        """Collect the reasons why a hit might differ from a run, although its inputs match."""
-        # A helper under `functools.cache` may hold a value from before an input changed.
+        # Collect the reasons why a hit might differ from a run, although its inputs match. For
+        # example, a helper under `functools.cache` may hold a value from before an input changed.
         states = recording.states()
         self._hidden_inputs += check_memos(
             self._settings, call_with_plugins, guessed=states.guessed, seen=states.seen
@@ -483,16 +460,9 @@ class DefaultKeyRun:
         self._hidden_inputs += [*self._plugins.hidden_inputs, *recording.hidden_inputs]
         self._hidden_inputs += self._find_uses_of_old_workers(call, [*states.seen, *states.guessed])
 
-    def _note_unobservable_uses(self, call: Call, strings: CallStrings) -> None:
-        """Tell the watch about two things that it cannot see, judging by the call's values."""
-        values = [*strings.argument_values, *strings.variable_values]
-        if "polars" in call.library_packages and holds_random_query(values):
-            self._watch.generators.add("polars")
-
-        # By ``queue.put``, the run may have handed work to a thread that we do not observe.
-        may_call_put = "put" in strings.identifiers
-        if may_call_put and any(type(value) in _UNWATCHED_QUEUES for value in values):
-            self._watch.has_unwatched_thread = True
+        if not batch_items:
+            warn_about_overwritten_outputs(self._scheme, call, inputs_per_result[0])
+        return inputs_per_result
 
     def _find_uses_of_old_workers(
         self, call: Call, inputs: Iterable[InputId]
@@ -517,39 +487,18 @@ class DefaultKeyRun:
                     name=f"workers:{argument.name}",
                 )
 
-        if self._may_have_used_outdated_process(call, inputs):
+        workers = self._watch.receiving_workers
+        if not workers:
+            return
+        files_kept_in_memory = _files_that_workers_may_keep(call, inputs)
+        code_digests = [code.digest for code in call.reachable_code]
+        if self._workers.may_be_outdated(workers, code_digests, files_kept_in_memory):
             yield HiddenInput(
                 "it sends work to processes that were already running, and that may have older "
                 "code or variables",
                 "Create the pool inside the function, or restart it after each change",
                 name=OLDER_PROCESSES,
             )
-
-    def _may_have_used_outdated_process(self, call: Call, inputs: Iterable[InputId]) -> bool:
-        """Return whether the run has sent work to a process that may hold older code or data."""
-        workers = self._watch.receiving_workers
-        if not workers:
-            return False
-
-        files_kept_in_memory = _files_that_workers_may_keep(call, inputs)
-        code_digests = [code.digest for code in call.reachable_code]
-        return self._workers.may_be_outdated(workers, code_digests, files_kept_in_memory)
-
-    def _record_settings_of_reused_clients(self, call: Call) -> None:
-        """Record variables such as ``OPENAI_BASE_URL`` that the code read during an earlier run.
-
-        An API client reads them only once, when it is created, but affects every later result.
-        """
-        if LIBRARY_VARIABLES.is_empty:
-            return
-
-        # Such variables are remembered both by function and by library. Any name that the code uses
-        # may be that of a library.
-        for reachable_code in call.reachable_code:
-            functions = reachable_code.definitions.functions
-            possible_libraries = reachable_code.names.read | reachable_code.names.identifiers
-            for name in LIBRARY_VARIABLES.recall(functions, possible_libraries):
-                self._watch.record_variable(name, os.environ.get(name), Caller.LIBRARY)
 
     def _environment_values(self, call: Call) -> Iterator[str]:
         """Yield the values of the variables that the user's code read, since they may be paths."""
@@ -561,22 +510,6 @@ class DefaultKeyRun:
         for name, value in values.items():
             if value and environment.may_be_setting(name) and not is_secret(name, value):
                 yield value
-
-    def _inherit_from_calls_in_other_processes(self, call: Call) -> Procedure[None]:
-        """Let the result depend on the cached functions that worker processes may have called.
-
-        We cannot see such calls, so this assumes one for each cached function that the code uses.
-        """
-        callees = [
-            each for code in call.reachable_code for each in code.definitions.cached_functions
-        ]
-        inheritance = current_inheritance()
-        if not callees or inheritance is None:
-            return
-
-        if self._may_have_used_other_processes(call):
-            for source in filter(None, (callee._as_source() for callee in callees)):
-                yield from inheritance.add_calls_in_workers(source)
 
     def _has_used_network(self, call: Call) -> bool:
         """Return whether the run has talked to a server, as far as Python can tell.
@@ -593,52 +526,6 @@ class DefaultKeyRun:
             if not CONNECTIONS.is_empty and CONNECTIONS.recall(code.definitions.functions, ()):
                 return True
         return False
-
-    def _check_no_hidden_inputs(
-        self, call: Call, unrepeatable_random_draws: Sequence[HiddenInput]
-    ) -> None:
-        """Raise `HasHiddenInputs` if the result may depend on something that no hit could check.
-
-        Such a result must not be stored, unless the user has listed the input in ``untracked=``.
-        """
-        hidden_inputs = [
-            *self._hidden_inputs,
-            *unrepeatable_random_draws,
-            *find_missing_dependencies(call),  # ``depends_on=`` may have a typo
-            *find_other_caches(call, list(self._watch.read)),  # such as joblib's
-            *self._find_unobserved_imports(call),
-            # The run may have unpickled objects whose classes are not in the key.
-            *self._scheme.code.find_code_outside_key(call, self._watch.unpickled),
-        ]
-        not_excluded = [hidden for hidden in hidden_inputs if not self._is_untracked(hidden)]
-        if not_excluded:
-            raise HasHiddenInputs(self._settings.name, not_excluded)
-
-    def _find_unobserved_imports(self, call: Call) -> Iterable[HiddenInput]:
-        """Return the imports like ``import_module(name)`` whose module we could not learn.
-
-        We learn it only by watching the run: not in worker processes, or with ``watch=False``.
-        """
-        has_seen_all_imports = self._call.is_watched and not self._watch.has_workers
-        return () if has_seen_all_imports else call.computed_imports
-
-    def _is_untracked(self, hidden: HiddenInput) -> bool:
-        """Return whether the user has listed an input in ``untracked=``, which takes a name."""
-        return hidden.name is not None and self._exclusions.excludes_name(hidden.name)
-
-    def _find_inputs_outside_key(
-        self, call: Call, own_libraries: Container[Input]
-    ) -> Iterator[Input]:
-        """Yield the secrets that the key leaves out, and the libraries that only a run shows."""
-        for name, value in sorted(call.secrets.items()):
-            yield secret_input(name, value)
-
-        if self._watch.libraries:
-            yield from (
-                library
-                for library in read_versions(self._watch.libraries)
-                if library not in own_libraries
-            )
 
     def _pack_trace(self, shared: Trace, own_inputs: tuple[Input, ...]) -> bytes:
         """Serialize the trace of one result, and pass its inputs on to the run's cached callers."""
@@ -698,17 +585,6 @@ class Exclusions:
         for pattern in sorted(self._used_patterns):
             option = Input(Kind.UNTRACKED, Root.NONE, os.fsencode(pattern))
             yield self._checker.with_current_state(option)
-
-
-def _discard_pending_generator_states() -> None:
-    """Forget the states that a hit was about to give to the random generators.
-
-    Checking a stored result notes those states. If the result then failed to load, they are still
-    there, and must not be applied.
-    """
-    scope = current_scope.get()
-    if scope is not None:
-        scope.generator_states.clear()
 
 
 def _user_modules_loaded_since(modules_before: Container[str]) -> list[str]:

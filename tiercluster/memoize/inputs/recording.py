@@ -41,7 +41,7 @@ from .kept_files import forget_new_files, record_kept_files
 from .named_files import CallStrings
 from .names_in_files import MAX_SETTINGS_BYTES, SETTINGS_SUFFIXES, find_paths_named_in, read_text
 from .native_readers import native_readers_among
-from .relocation import Location, Relocator
+from .relocation import Relocator
 from .traces import HASHED, STATE_BYTES, Input, InputId, Kind, Root, secret_input
 from .value_strings import plain_strings_in, strings_in
 from .watching import VariableRead, Watch
@@ -119,34 +119,32 @@ class Recording:
             SerializationError: An input changed during the run, or cannot be checked.
         """
         try:
-            self._find_input_files(result)
+            # Find the files, even those that only another file or a database's view names.
+            self._rules.apply(result)
+            self._add_files_named_in_files()
+            if "duckdb" in self._strings.libraries:
+                names_in_views = list(databases.names_in_views(self._database_names()))
+                self._rules.add_indirectly_named(names_in_views)
+            self._rules.add_existence_checks()
             forget_new_files(self._watch, is_worth_keeping=self._is_input_that_call_does_not_name)
             self._record_globals_named_in_files()
+
             if self._files:
                 self._read_file_states()
-            self._record_hidden_inputs()
+
+            # Note the inputs whose changes cannot be detected, such as a huge folder.
+            self.hidden_inputs += self._find_hidden_inputs()
+            self.hidden_inputs += self._find_unnamed_reads()
+            self.hidden_inputs += self._find_network_paths()
+            self.hidden_inputs += self._find_native_existence_tests()
             return self._inputs_by_item(result, items)
         except (OSError, ValueError) as error:  # The working directory may have been deleted.
             raise SerializationError(f"its files cannot be checked ({error})") from error
-
-    def _find_input_files(self, result: Any) -> None:
-        """Fill in ``self._files``, even with files that only another file or a view names."""
-        self._rules.apply(result)
-        self._add_files_named_in_files()
-        if "duckdb" in self._strings.libraries:
-            names_in_views = list(databases.names_in_views(self._database_names()))
-            self._rules.add_indirectly_named(names_in_views)
-        self._rules.add_existence_checks()
 
     def _is_input_that_call_does_not_name(self, path: str, name: str) -> bool:
         """Return whether a file is an input that later runs would miss if they did not open it."""
         is_named = path in map(self._path_of, self._rules.named)
         return path in self._files and not is_named and not self._strings.directory_above(name)
-
-    def _record_hidden_inputs(self) -> None:
-        """Note the inputs whose changes cannot be detected, such as a huge folder."""
-        self.hidden_inputs += [*self._find_hidden_inputs(), *self._find_unnamed_reads()]
-        self.hidden_inputs += [*self._find_network_paths(), *self._find_native_existence_tests()]
 
     def states(self) -> InputStates:
         """Return a hash of each input file and environment variable, after `collect_inputs`.
@@ -155,32 +153,22 @@ class Recording:
         may only have read, for example because the code mentions their names, are ``guessed``.
         """
         states = InputStates(seen={}, guessed={})
-        self._put_file_states_into(states)
-        self._put_variable_states_into(states)
-        return states
-
-    def _put_file_states_into(self, states: InputStates) -> None:
         for path, file in self._files.items():
             if file.kind is Kind.OUTPUT:
                 continue
-            file_id = InputId(file.kind, path, file.pattern)
+
+            # A file may also have been read earlier, for a helper under `functools.cache`.
+            was_opened_now = path in self._watch.read and path not in self._watch.read_by_loaders
+            file_states = (
+                states.seen if file.kind is Kind.FILE and was_opened_now else states.guessed
+            )
             state = self._file_states.get(self._watch.absolute(file.name), ABSENT)
-            if file.kind is Kind.FILE and self._was_opened_by_this_run(path):
-                states.seen[file_id] = state
-            else:
-                states.guessed[file_id] = state
+            file_states[InputId(file.kind, path, file.pattern)] = state
 
-    def _was_opened_by_this_run(self, path: str) -> bool:
-        """Return whether Python read a file now, and not earlier for a `functools.cache` helper."""
-        return path in self._watch.read and path not in self._watch.read_by_loaders
-
-    def _put_variable_states_into(self, states: InputStates) -> None:
         for name, value in self._variables.items():
-            variable_id = InputId(Kind.VARIABLE, name)
-            if name in self._watch.variables:
-                states.seen[variable_id] = environment.value_digest(value)
-            else:
-                states.guessed[variable_id] = environment.value_digest(value)
+            variable_states = states.seen if name in self._watch.variables else states.guessed
+            variable_states[InputId(Kind.VARIABLE, name)] = environment.value_digest(value)
+        return states
 
     # --- files ----------------------------------------------------------------------------------
 
@@ -190,8 +178,23 @@ class Recording:
         Raises:
             SerializationError: A file changed during the run, so the result may be outdated.
         """
-        from_the_future = self._unhashed_files_from_the_future()
-        self._file_states = self._read_current_states()
+        # A change cannot be ruled out for a file whose time is in the future. One whose hash is
+        # already known is accepted, so look for such files before hashing.
+        from_the_future = [
+            file.name
+            for path, file in self._files.items()
+            if file.kind is Kind.FILE and self._rules.changes.has_unknown_age(path)
+        ]
+
+        # The files whose contents are hashed are requested together, to be read in parallel.
+        self._file_states = files.read_states(self._absolute_names_of(kinds=HASHED))
+
+        # A huge file has only its stamp, which a write through a memory map must change, too.
+        huge_files = self._absolute_names_of(kinds=[Kind.STAMP])
+        file_hashes.make_mapped_writes_visible({name: system.stat(name) for name in huge_files})
+        for file in self._files.values():
+            if file.kind not in HASHED:
+                self._file_states[self._watch.absolute(file.name)] = self._read_state(file)
 
         # Raise only now that the files are hashed, so that a retry can succeed.
         if from_the_future:
@@ -199,52 +202,11 @@ class Recording:
                 f"the file {from_the_future[0]} has a time in the future, so it may have changed "
                 "while the function was running; call the function again, or correct the clock"
             )
-        self._check_input_files_unchanged()
 
-    def _unhashed_files_from_the_future(self) -> list[str]:
-        """Return the files whose times are in the future, so that a change cannot be ruled out.
-
-        A file whose hash is already known is accepted, so call this before hashing the files.
-        """
-        return [
-            file.name
-            for path, file in self._files.items()
-            if file.kind is Kind.FILE and self._rules.changes.has_unknown_age(path)
-        ]
-
-    def _read_current_states(self) -> dict[str, bytes]:
-        """Return the hash or other state of each of the run's files, by absolute name."""
-        # The files whose contents are hashed are requested together, to be read in parallel.
-        states = files.read_states(self._absolute_names_of(kinds=HASHED))
-        self._make_stamps_reliable()
-
-        for file in self._files.values():
-            if file.kind not in HASHED:
-                states[self._watch.absolute(file.name)] = self._read_state(file)
-        return states
-
-    def _absolute_names_of(self, kinds: Collection[Kind]) -> list[str]:
-        """Return the absolute names of the run's files that are checked in one of these ways."""
-        names = [file.name for file in self._files.values() if file.kind in kinds]
-        return [self._watch.absolute(name) for name in names]
-
-    def _make_stamps_reliable(self) -> None:
-        """Make sure that any later write changes a huge file's stamp (inode, size and times).
-
-        Such a file is not hashed, so a write through a memory map could otherwise go unnoticed.
-        """
-        names = self._absolute_names_of(kinds=[Kind.STAMP])
-        file_hashes.make_mapped_writes_visible({name: system.stat(name) for name in names})
-
-    def _check_input_files_unchanged(self) -> None:
-        """Raise SerializationError if a file that the run may have read has changed meanwhile.
-
-        Call this after hashing the files. Otherwise, this could happen:
-
-        1. The check finds the file unchanged.
-        2. Somebody edits the file.
-        3. We hash the new contents, and store the old result with that hash.
-        """
+        # Look for changes only after hashing. Otherwise, this could happen:
+        # 1. The check finds the file unchanged.
+        # 2. Somebody edits the file.
+        # 3. We hash the new contents, and store the old result with that hash.
         for path, file in self._files.items():
             depends_on_contents = file.kind in (Kind.FILE, Kind.STAMP)
             if depends_on_contents and self._rules.changes.has_changed(path):
@@ -252,6 +214,11 @@ class Recording:
                     f"the file {file.name} changed while the function was running; if that cannot "
                     f"change the result, pass {untracked_option([os_path.basename(file.name)])}"
                 )
+
+    def _absolute_names_of(self, kinds: Collection[Kind]) -> list[str]:
+        """Return the absolute names of the run's files that are checked in one of these ways."""
+        names = [file.name for file in self._files.values() if file.kind in kinds]
+        return [self._watch.absolute(name) for name in names]
 
     def _read_state(self, file: FileInput) -> bytes:
         wanted = _make_input(file.kind, self._watch.absolute(file.name), pattern=file.pattern)
@@ -262,18 +229,8 @@ class Recording:
 
     def _inputs_by_item(self, result: Any, items: Sequence[Any]) -> list[tuple[Input, ...]]:
         """Return the inputs of each item of a batch, or of the call if there are no items."""
-        shared_inputs = self._inputs_other_than_files(result)
-        inputs_by_path = {path: self._file_inputs(file) for path, file in self._files.items()}
-
-        inputs_by_item = []
-        for paths in self._paths_by_item(items):
-            file_inputs = [each for path in paths for each in inputs_by_path[path]]
-            inputs_by_item.append((*file_inputs, *shared_inputs))
-        return inputs_by_item
-
-    def _inputs_other_than_files(self, result: Any) -> list[Input]:
-        """Return the links, variables and other inputs on which all items of a batch depend."""
-        inputs = [
+        # All items depend on the inputs other than files.
+        shared_inputs = [
             *self._link_inputs(),
             *self._listing_inputs(),
             *self._variable_inputs(),
@@ -283,13 +240,18 @@ class Recording:
         ]
         if self._depends_on_home_location(result):
             home_state = environment.value_digest(os.environ.get(HOME_VARIABLE))
-            inputs.append(_make_input(Kind.VARIABLE, HOME_VARIABLE, states=[home_state]))
-        return inputs
+            shared_inputs.append(_make_input(Kind.VARIABLE, HOME_VARIABLE, states=[home_state]))
 
-    def _file_inputs(self, file: FileInput) -> list[Input]:
-        current_state = self._file_states[self._watch.absolute(file.name)]
-        states = [current_state, *file.other_valid_states]
-        return self._portable_inputs(file.kind, file.name, states, pattern=file.pattern)
+        inputs_by_path = {}
+        for path, file in self._files.items():
+            states = [self._file_states[self._watch.absolute(file.name)], *file.other_valid_states]
+            inputs_by_path[path] = self._portable_inputs(file.kind, file.name, states, file.pattern)
+
+        inputs_by_item = []
+        for paths in self._paths_by_item(items):
+            file_inputs = [each for path in paths for each in inputs_by_path[path]]
+            inputs_by_item.append((*file_inputs, *shared_inputs))
+        return inputs_by_item
 
     def _time_inputs(self) -> Iterator[Input]:
         """Yield the times of the run's files if its code reads any, as when it picks the latest."""
@@ -356,26 +318,17 @@ class Recording:
         if own_paths_by_item is None:
             return [all_paths] * len(items)
 
+        # All items share the other files, such as a model. But if an item names ``scans/7.png``,
+        # then ``scans/8.png`` was found by the same glob, and belongs to an item of another batch.
         item_paths = {path for own_paths in own_paths_by_item for path in own_paths}
-        shared_paths = self._paths_shared_by_all_items(item_paths)
-        return [sorted(shared_paths | own_paths) for own_paths in own_paths_by_item]
-
-    def _paths_shared_by_all_items(self, item_paths: Collection[str]) -> set[str]:
-        """Return the input files that belong to no particular item of a batch, such as a model.
-
-        If an item names ``scans/7.png``, then ``scans/8.png`` is not shared even if no item names
-        it. It was found by the same glob, so it belongs to an item outside this batch.
-
-        Args:
-            item_paths: The files that the items name.
-        """
         item_globs = {self._files[path].group for path in item_paths}
         item_globs.discard(None)  # for files that were not found by a glob
-        return {
+        shared_paths = {
             path
             for path, file in self._files.items()
             if path not in item_paths and file.group not in item_globs
         }
+        return [sorted(shared_paths | own_paths) for own_paths in own_paths_by_item]
 
     def _find_paths_named_by_items(self, items: Sequence[Any]) -> list[set[str]] | None:
         """Return the input files that each item of a batch refers to; None if one refers to none.
@@ -383,7 +336,12 @@ class Recording:
         An item may refer to a file by a part of its name (an *alias*). For example, the items
         ``"page_007"`` and ``7`` both refer to ``scans/page_007.png``.
         """
-        paths_by_alias = self._index_files_by_alias()
+        paths_by_alias = defaultdict[str, set[str]](set)
+        for path, file in self._files.items():
+            if self._strings.is_named_in_code(file.name):
+                continue  # It is used for every item, and belongs to none of them.
+            for alias in _aliases_of(file):
+                paths_by_alias[alias].add(path)
         if not paths_by_alias:
             return None
 
@@ -395,16 +353,6 @@ class Recording:
                 return None
             paths_by_item.append(paths)
         return paths_by_item
-
-    def _index_files_by_alias(self) -> defaultdict[str, set[str]]:
-        """Return the paths of the input files, by each string with which an item may name them."""
-        paths_by_alias = defaultdict[str, set[str]](set)
-        for path, file in self._files.items():
-            if self._strings.is_named_in_code(file.name):
-                continue  # It is used for every item, and belongs to none of them.
-            for alias in _aliases_of(file):
-                paths_by_alias[alias].add(path)
-        return paths_by_alias
 
     # --- symbolic links -------------------------------------------------------------------------
 
@@ -431,23 +379,15 @@ class Recording:
         ``run7/model.pt``. The result must be recomputed once ``latest`` points elsewhere.
         """
         # Libraries also follow many links of their own, so start only from the user's paths.
-        links = {link for path in self._named_or_listed_paths() for link in self._links_along(path)}
+        paths = [*self._strings.named_directories, *self._rules.named, *self._rules.listed_names()]
+        links = {link for path in paths for link in self._links_along(path)}
         if not links:
             return links
 
-        inputs_and_parents = self._input_paths_and_their_parents()
-        return {link for link in links if self._path_of(link) in inputs_and_parents}
-
-    def _named_or_listed_paths(self) -> list[str]:
-        """Return the folders and files that the call mentions, and the entries that it listed."""
-        return [*self._strings.named_directories, *self._rules.named, *self._rules.listed_names()]
-
-    def _input_paths_and_their_parents(self) -> set[str]:
-        """Return the absolute paths of the inputs, and of all directories above them."""
-        paths = set[str]()
+        inputs_and_parents = set[str]()
         for name in self._names_of_files_and_listings():
-            paths.update(path_and_parents(self._watch.absolute(name)))
-        return paths
+            inputs_and_parents.update(path_and_parents(self._watch.absolute(name)))
+        return {link for link in links if self._path_of(link) in inputs_and_parents}
 
     def _names_of_files_and_listings(self) -> list[str]:
         """Return the input files and the listed directories, as the run spelled them."""
@@ -471,28 +411,33 @@ class Recording:
 
     def _variable_inputs(self) -> Iterator[Input]:
         """Yield the globals and the environment variables that a hit has to check."""
-        yield from self._global_inputs()
-        yield from self._environment_inputs()
-        if self._watch.has_iterated_environment:  # Then any variable may have been read.
-            yield self._settings_input()
-
-    def _global_inputs(self) -> Iterator[Input]:
-        """Yield the globals, and the values that helpers under `functools.cache` hold."""
         for name, hashes in sorted(self._watch.globals.items()):
             yield _make_input(Kind.GLOBAL, name, hashes)
+
+        # These are the values that helpers under `functools.cache` hold.
         for (helper, arguments), hashes in sorted(self._watch.memo_values.items()):
             yield _make_input(Kind.MEMO, helper, hashes, pattern=arguments)
 
-    def _environment_inputs(self) -> Iterator[Input]:
-        """Yield the environment variables, except $HOME and secrets, which have their own rules."""
+        # If the run has set a variable, as `load_dotenv` does, a hit accepts either value. $HOME
+        # and secrets have their own rules.
         for name, value in sorted(self._variables.items()):
             if name == HOME_VARIABLE or is_secret(name, value):
                 continue
-
-            # If the run has set the variable, as `load_dotenv` does, a hit accepts either value.
             value_before_run = self._watch.original_values.get(name, value)
             states = [environment.value_digest(value), environment.value_digest(value_before_run)]
             yield _make_input(Kind.VARIABLE, name, states)
+
+        # From a copy of `os.environ`, the code may have taken any variable that it names.
+        if self._watch.has_iterated_environment:
+            current = self._checker.read_settings()
+            original = {}
+            for name, current_value in current.items():
+                original_value = self._watch.original_values.get(name, current_value)
+                if original_value is not None:  # None means that the run created the variable.
+                    original[name] = original_value
+
+            states = [environment.settings_digest(current), environment.settings_digest(original)]
+            yield _make_input(Kind.SETTINGS, name="", states=states)
 
     def _secret_inputs(self) -> Iterator[Input]:
         """Yield the tokens and passwords that the run has used, from wherever it got them."""
@@ -517,7 +462,8 @@ class Recording:
 
     def _inputs_for_secrets_in(self, file_name: str) -> Iterator[Input]:
         """Yield an input for each secret in a file such as ``.env``, to notice if it changes."""
-        file_location = self._main_location_of(file_name)
+        locations = self._relocator.locations_of(file_name)
+        file_location = next(location for location in locations if location.is_required)
         secrets = secret_hashes.secrets_in_file(self._watch.absolute(file_name))
         for secret_name, value in sorted(secrets.items()):
             # The field ``name`` is needed for the file, so the secret's name goes into ``version``.
@@ -528,11 +474,6 @@ class Recording:
                 name=os.fsencode(file_location.name),
                 version=secret_name,
             )
-
-    def _main_location_of(self, file_name: str) -> Location:
-        """Return the first place at which another checkout must have this file."""
-        locations = self._relocator.locations_of(file_name)
-        return next(location for location in locations if location.is_required)
 
     def _absent_module_inputs(self) -> Iterator[Input]:
         """Yield the modules that the user's code has looked for, and that are not installed."""
@@ -556,43 +497,17 @@ class Recording:
         if self._relocator.uses_home and _contains_name_of_home(result):
             return True
 
-        # Unless the function needed the path to find a file, the path itself may be in the result.
-        return self._knows_home_path() and not self._uses_file_in_home()
+        # The function may have got the home's path from $HOME, an argument or a global.
+        if HOME_VARIABLE not in self._variables and not self._relocator.holds_home_itself:
+            return False
 
-    def _knows_home_path(self) -> bool:
-        """Return whether the function got the home's path from $HOME, an argument or a global."""
-        return HOME_VARIABLE in self._variables or self._relocator.holds_home_itself
-
-    def _uses_file_in_home(self) -> bool:
-        """Return whether the run may have built the path of one of its files from the home's."""
+        # Unless it needed that path to find a file, the path itself may be in the result.
         used_paths = [*self._names_of_files_and_listings(), *self._files_in_key]
-        return any(self._relocator.may_start_from_home(path) for path in used_paths)
-
-    def _settings_input(self) -> Input:
-        """Return one input for the variables that the code may take from a copy of `os.environ`.
-
-        The run may have set some of them itself. So the result is valid both with their values from
-        after the run, and with those from before.
-        """
-        current = self._checker.read_settings()
-        original = {}
-        for name, value in current.items():
-            original_value = self._watch.original_values.get(name, value)
-            if original_value is not None:  # None means that the run created the variable.
-                original[name] = original_value
-
-        states = [environment.settings_digest(current), environment.settings_digest(original)]
-        return _make_input(Kind.SETTINGS, name="", states=states)
+        return not any(self._relocator.may_start_from_home(path) for path in used_paths)
 
     @cached_property
     def _variables(self) -> dict[str, str | None]:
-        """The values of the environment variables that the result depends on."""
-        values = self._find_relevant_variables()
-        is_untracked = self._watch.exclusions.excludes_variable
-        return {name: value for name, value in values.items() if not is_untracked(name)}
-
-    def _find_relevant_variables(self) -> dict[str, str | None]:
-        """Return the values of the environment variables that may have affected the result.
+        """The values of the environment variables that the result depends on.
 
         Libraries read dozens of variables that differ in each shell, and change no result. Those
         matter only if the user's code mentions them.
@@ -606,7 +521,9 @@ class Recording:
         has_skipped_reads = len(values) < len(reads)
         if self._code_uses_environment() or has_skipped_reads:
             values |= self._find_mentioned_variables(reads)
-        return values
+
+        is_untracked = self._watch.exclusions.excludes_variable
+        return {name: value for name, value in values.items() if not is_untracked(name)}
 
     def _always_matters(self, name: str, read: VariableRead) -> bool:
         """Return whether a read makes a variable an input even if the code never mentions it."""
