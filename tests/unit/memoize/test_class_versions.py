@@ -58,9 +58,9 @@ def test_only_a_class_that_has_changed_is_searched_again(monkeypatch: pytest.Mon
     searched: list[type] = []
     search = monkey_patches._patches_in  # noqa: SLF001
 
-    def note_and_search(cls: type) -> object:
+    def note_and_search(cls: type, is_users: object) -> object:
         searched.append(cls)
-        return search(cls)
+        return search(cls, is_users)
 
     monkeypatch.setattr(monkey_patches, "_patches_in", note_and_search)
     library.Table.total = lambda self: 1
