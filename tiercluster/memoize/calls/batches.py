@@ -104,9 +104,12 @@ class _Lookup(NamedTuple):
         return [call.key for call in self.item_calls]
 
     def index_by_missing_key(self) -> dict[Key, int]:
-        """Map each key without a cached row to the index of an item that has this key."""
-        cached_rows = self.cached_rows
-        return {key: index for index, key in enumerate(self.keys) if key not in cached_rows}
+        """Map each key without a cached row to the index of the first item that has this key."""
+        indexes: dict[Key, int] = {}
+        for index, key in enumerate(self.keys):
+            if key not in self.cached_rows:
+                indexes.setdefault(key, index)
+        return indexes
 
     def select(self, indexes: Sequence[int]) -> _BatchKeys:
         """Return the keys of the items at these indexes."""
@@ -184,6 +187,7 @@ class _CallState:
             latest batch has run for less than QUICK_BATCH_S, and its keys had not changed.
         sampled_kind: The shared key and the persistence of the last quick rows that got records.
         sampled_at: The monotonic time at which they did.
+        has_refused_run: Whether a batch's rows could not be stored, as when it has moved a stream.
     """
 
     mode: str
@@ -195,6 +199,7 @@ class _CallState:
     may_claim_ahead: bool = False
     sampled_kind: _RowKind | None = None
     sampled_at: float = -inf
+    has_refused_run: bool = False
 
     def release_unusable_claims(self) -> Procedure[None]:
         """Give up the keys that were claimed in advance, if the next batches cannot use them.
@@ -735,7 +740,7 @@ class BatchedCalls(CachedCalls):
         all_rows = yield from self._compute_missing_rows(batch, lookup, mode)
         if mode == switches.ON:
             yield from self._review_whether_caching_pays(lookup.shared_call, keys, started_at)
-        return rows.join(_rows_in_order(all_rows, keys))
+        return rows.join(all_rows)
 
     def _review_whether_caching_pays(
         self, shared_call: Call, keys: list[Key], started_at: float
@@ -762,8 +767,8 @@ class BatchedCalls(CachedCalls):
 
     def _compute_missing_rows(
         self, batch: Batch, lookup: _Lookup, mode: str
-    ) -> Procedure[dict[Key, Row]]:
-        """Run the function on the uncached items, in batches. Return the rows of all items by key.
+    ) -> Procedure[list[Row]]:
+        """Run the function on the uncached items, in batches. Return the rows of all items.
 
         Args:
             batch: The arguments of the user's whole call.
@@ -785,7 +790,18 @@ class BatchedCalls(CachedCalls):
             all_rows.update(zip(missing_keys, new_rows, strict=True))
 
         yield from self._run_and_clean_up(compute_batches(), call_state)
-        return all_rows
+        keys = lookup.keys
+        ordered_rows = _rows_in_order(all_rows, keys)
+
+        # A row that may not be stored is no hit for a repeat either. For example, the function has
+        # read from one stream, and still has to read from an equal one.
+        if call_state.has_refused_run:
+            repeats = [i for i, key in enumerate(keys) if index_by_missing_key.get(key, i) != i]
+            for indexes in self._in_batches(repeats):
+                repeated_rows = yield from self._run_batch_uncached(batch.select(indexes))
+                for index, row in zip(indexes, repeated_rows, strict=True):
+                    ordered_rows[index] = row
+        return ordered_rows
 
     def _new_call_state(self, mode: str, missing_keys: list[Key]) -> _CallState:
         return _CallState(
@@ -1091,6 +1107,7 @@ class BatchedCalls(CachedCalls):
         # Earlier batches may have taken hours, so the inputs may have changed since the lookup.
         lookup = yield from ignoring_bugs(self._look_up_again(batch, missed, mode), self.caveats)
         if lookup is None:  # the arguments can no longer be hashed
+            call_state.has_refused_run = True
             return (yield from self._run_batch_uncached(batch))
 
         keys = lookup.keys
@@ -1216,6 +1233,8 @@ class BatchedCalls(CachedCalls):
         """Run the function on a batch, leave its rows in ``job``, and return what to store."""
         run = yield from self._run_batch(job.batch, job.merged_call, job.item_calls)
         job.rows.extend(run.rows)
+        if run.reason_not_stored is not None:
+            call_state.has_refused_run = True
 
         results = self._results_to_store(run, job.item_calls, item_metadata, call_state)
         job.sampled_indexes = _add_records_to_sample(results, job.shared_call, call_state)
