@@ -81,6 +81,15 @@ def test_each_call_runs_once_with_one_warning_and_leaves_no_claim(
         assert not function.invalidate([1, 2, 3])
 
 
+@pytest.mark.parametrize("place", [KEY, STORE])
+def test_a_function_that_runs_into_a_bug_is_listed(cache: Client, plant: Plant, place: str) -> None:
+    plant(place)
+    cache.cached(doubled)([1])
+
+    (listed,) = cache.functions()
+    assert "internal error" in listed.uncached
+
+
 @pytest.mark.parametrize("place", PLACES)
 def test_under_the_strict_switch_it_raises(
     cache: Client, plant: Plant, place: str, monkeypatch: pytest.MonkeyPatch

@@ -382,6 +382,10 @@ class CachedCalls:
         # The user has asked to replace the old result, so later calls must not get it.
         if mode == switches.REFRESH:
             yield from ignoring_bugs(self.invalidate(args, kwargs), self.caveats)
+
+        listing = self._list_as_uncached("an internal error occurred; see the log")
+        yield from ignoring_bugs(listing, self.caveats)
+
         if result is not None:
             return result.value
         return (yield from self._run_uncached(args, kwargs))
