@@ -139,6 +139,97 @@ def test_a_registered_csv_dialect_is_an_input(project: Project) -> None:
     assert app.f.key_for("excel") == usual_key
 
 
+STANDARD_CHOICES = """
+    import calendar, email.charset, gettext, logging, mimetypes, sqlite3, sys, urllib.parse
+    import xml.etree.ElementTree as ET
+    from calendar import monthcalendar
+    from contextlib import closing
+    from email.mime.text import MIMEText
+    from urllib.parse import urljoin
+    import tiercluster
+
+    cached = tiercluster.local("cache").cached(persist=True)
+
+    def query(sql, *values):
+        with closing(sqlite3.connect(":memory:", detect_types=sqlite3.PARSE_COLNAMES)) as database:
+            return database.execute(sql, values).fetchall()
+
+    @cached
+    def week(): return monthcalendar(2020, 1)[0]
+    @cached
+    def domain(): return gettext.textdomain()
+    @cached
+    def mime_type(): return mimetypes.guess_type("a.shop")
+    @cached
+    def element(): return ET.tostring(ET.Element("{urn:shop}a"))
+    @cached
+    def level(): return logging.getLevelName(25)
+    @cached
+    def link(): return urljoin("s3://shop/a/b", "c")
+    @cached
+    def letter(): return MIMEText("tea", _charset="utf-8").get_payload()
+    @cached
+    def adapted(): return query("select ?", True)
+    @cached
+    def converted(): return query('select 1 as "a [cents]"')
+
+    def run():
+        hits = 0
+        for f in week, domain, mime_type, element, level, link, letter, adapted, converted:
+            hits += bool(f.explain())
+            assert f() == f.__wrapped__(), f.__name__
+        print(hits)
+
+    run()
+    for number in map(int, sys.argv[1:]):
+        calendar.setfirstweekday(number)
+        gettext.textdomain(f"shop{number}")
+        mimetypes.add_type(f"text/shop{number}", ".shop")
+        ET.register_namespace(f"shop{number}", "urn:shop")
+        logging.addLevelName(25, f"SHOP{number}")
+        [urllib.parse.uses_relative, urllib.parse.uses_netloc][number - 1].append("s3")
+        email.charset.add_charset("utf-8", None, [email.charset.QP, None][number - 1])
+        sqlite3.register_adapter(bool, [str, float][number - 1])
+        sqlite3.register_converter("cents", [bytes.decode, lambda raw: 100][number - 1])
+        run()
+"""
+
+
+def test_the_settings_of_the_standard_library_are_inputs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("shop.py").write_text(fill(STANDARD_CHOICES))
+    assert python_output("shop.py", "1").split() == ["0", "0"]
+    assert python_output("shop.py", "1", "2").split() == ["9", "9", "0"]
+
+
+LIBRARY_ENTRIES = """
+    import mimetypes, sqlite3, xml.etree.ElementTree as ET
+    import tiercluster
+
+    @tiercluster.local("cache").cached
+    def f():
+        return mimetypes.guess_type("a.txt"), ET.tostring(ET.Element("a")), sqlite3.Binary
+
+    key = f.key_for()
+
+    # A library makes such calls in its own source, which is not searched.
+    getattr(mimetypes, "_".join(["add", "type"]))("text/shop", ".shop")
+    getattr(ET, "_".join(["register", "namespace"]))("shop", "urn:shop")
+    getattr(sqlite3, "_".join(["register", "adapter"]))(complex, str)
+    print(f.key_for() == key)
+"""
+
+
+def test_what_only_libraries_register_in_the_standard_library_changes_no_key(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("shop.py").write_text(fill(LIBRARY_ENTRIES))
+    assert python_output("shop.py").strip() == "True"
+
+
 def test_a_macro_of_duckdb_is_an_input(project: Project) -> None:
     app = load(project, "import duckdb", "return duckdb.sql('SELECT gross(1)').fetchall()")
     try:

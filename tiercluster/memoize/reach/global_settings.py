@@ -60,7 +60,19 @@ _PLOT_NAMES = frozenset(
 _CURRENT_FIGURE_NAMES = frozenset(("savefig", "gcf", "gca"))
 _NEW_FIGURE_NAMES = frozenset(("figure", "Figure", "subplots", "subplot_mosaic"))
 _DIALECT_NAMES = frozenset(("csv", "read_csv", "read_table"))
-# With these, code runs a query on DuckDB's default connection.
+# These functions of `calendar` are bound methods, so importing one does not show its module.
+_WEEK_NAMES = frozenset(
+    ("calendar", "monthcalendar", "month", "weekheader", "firstweekday", "prmonth", "prcal")
+)
+_GETTEXT_NAMES = frozenset(("gettext", "ngettext", "pgettext", "npgettext"))
+_MIME_NAMES = frozenset(("mimetypes", "guess_type", "guess_file_type", "guess_extension"))
+_URL_NAMES = frozenset(("urljoin", "urlparse", "urlunparse", "urlunsplit", "geturl"))
+_CHARSET_NAMES = frozenset(("MIMEText", "Charset", "Header", "set_charset"))
+_XML_NAMES = frozenset(("xml", "ElementTree", "tostring", "tostringlist"))
+_LOG_LEVEL_NAMES = frozenset(("getLevelName", "getLevelNamesMapping", "levelname"))
+_SQLITE_NAMES = frozenset(
+    ("sqlite3", "execute", "executemany", "read_sql", "read_sql_query", "to_sql")
+)
 _DJANGO_PAGE_NAMES = frozenset(
     (
         *("render", "render_to_string", "static", "reverse", "reverse_lazy", "resolve_url"),
@@ -68,6 +80,7 @@ _DJANGO_PAGE_NAMES = frozenset(
     )
 )
 _DJANGO_SIGNING_NAMES = frozenset(("signing", "Signer", "TimestampSigner", "salted_hmac"))
+# With these, code runs a query on DuckDB's default connection.
 _DUCKDB_NAMES = frozenset(("duckdb.sql", "duckdb.query", "duckdb.execute", "duckdb.from_query"))
 RELEVANT_NAMES: Final = (
     _TEXT_NAMES
@@ -80,6 +93,14 @@ RELEVANT_NAMES: Final = (
     | _CURRENT_FIGURE_NAMES
     | _NEW_FIGURE_NAMES
     | _DIALECT_NAMES
+    | _WEEK_NAMES
+    | _GETTEXT_NAMES
+    | _MIME_NAMES
+    | _URL_NAMES
+    | _CHARSET_NAMES
+    | _XML_NAMES
+    | _LOG_LEVEL_NAMES
+    | _SQLITE_NAMES
     | _DUCKDB_NAMES
 )
 CURRENT_FIGURE: Final = "matplotlib.figure"  # a run may change this setting, by drawing
@@ -515,4 +536,12 @@ _GROUPS = (
         names=_DIALECT_NAMES,
         unless_names={"register_dialect"},
     ),
+    SettingGroup("calendar", library_choices.read_first_weekday, names=_WEEK_NAMES),
+    SettingGroup("gettext", library_choices.read_text_domain, names=_GETTEXT_NAMES),
+    SettingGroup("mimetypes", library_choices.read_mime_types, names=_MIME_NAMES),
+    SettingGroup("urllib.parse", library_choices.read_url_schemes, names=_URL_NAMES),
+    SettingGroup("email.charset", library_choices.read_email_charsets, names=_CHARSET_NAMES),
+    SettingGroup("xml.etree.ElementTree", library_choices.read_xml_prefixes, names=_XML_NAMES),
+    SettingGroup("logging", library_choices.read_log_levels, names=_LOG_LEVEL_NAMES),
+    SettingGroup("sqlite3", library_choices.read_sqlite_conversions, names=_SQLITE_NAMES),
 )

@@ -1,4 +1,4 @@
-"""Reads what a program has chosen in a library: a language, a time zone or a model.
+"""Reads what a program has chosen in a library, such as a language, a model or a MIME type.
 
 These are readers for the table in `global_settings`. Each takes a loaded module of its library, and
 returns the choices that differ from the defaults, for the calling thread or task.
@@ -13,6 +13,8 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
 from functools import lru_cache
+from importlib.util import module_from_spec
+from types import FunctionType
 from typing import Any, NamedTuple
 
 from tiercluster.memoize.code.origins import is_user_code
@@ -59,6 +61,20 @@ _CSV_FIELDS = (
     *("delimiter", "doublequote", "escapechar", "lineterminator", "quotechar", "quoting"),
     *("skipinitialspace", "strict"),
 )
+_XML_PREFIXES = {
+    "http://www.w3.org/XML/1998/namespace": "xml",
+    "http://www.w3.org/1999/xhtml": "html",
+    "http://www.w3.org/1999/02/22-rdf-syntax-ns#": "rdf",
+    "http://schemas.xmlsoap.org/wsdl/": "wsdl",
+    "http://www.w3.org/2001/XMLSchema": "xs",
+    "http://www.w3.org/2001/XMLSchema-instance": "xsi",
+    "http://purl.org/dc/elements/1.1/": "dc",
+}
+_LOG_LEVELS = {50: "CRITICAL", 40: "ERROR", 30: "WARNING", 20: "INFO", 10: "DEBUG", 0: "NOTSET"}
+_MIME_TABLES = ("types_map", "common_types", "suffix_map", "encodings_map")
+_SCHEME_LISTS = ("uses_relative", "uses_netloc", "uses_params")
+_CHARSET_TABLES = ("CHARSETS", "ALIASES", "CODEC_MAP")
+_MACRO_WORDS = ("MACRO ", "macro ", "FUNCTION ", "create function", '.sql"', ".sql'")
 _MACROS_QUERY = """
     SELECT schema_name, function_name, parameters, macro_definition FROM duckdb_functions()
     WHERE NOT internal AND macro_definition IS NOT NULL ORDER BY ALL
@@ -267,6 +283,32 @@ def read_plotly_defaults(express: Any) -> Settings:
     }
 
 
+def read_duckdb_macros(duckdb: Any) -> Settings:
+    """Return the macros of the connection that `duckdb.sql` uses."""
+    # The query takes over 20 ms, so only a program that can have a macro pays for it.
+    if not _is_mentioned(_MACRO_WORDS):
+        return {}
+    try:
+        with duckdb.default_connection().cursor() as cursor:  # which leaves a pending result alone
+            macros = cursor.execute(_MACROS_QUERY).fetchall()
+    except duckdb.Error:
+        return {}
+    return {"duckdb.macros": macros} if macros else {}
+
+
+def _is_mentioned(words: tuple[str, ...]) -> bool:
+    """Return whether one of these words occurs in the source of the user's loaded code."""
+    return _search_source(words, loaded_code=(len(sys.modules), len(linecache.cache)))
+
+
+@lru_cache(16)
+def _search_source(words: tuple[str, ...], loaded_code: object) -> bool:
+    return any(is_in_user_source(word, loaded_code) for word in words)
+
+
+# --- the standard library -------------------------------------------------------------------------
+
+
 def read_csv_dialects(csv: Any) -> Settings:
     built_in = {"excel": csv.excel, "excel-tab": csv.excel_tab, "unix": csv.unix_dialect}
     changed = {}
@@ -281,20 +323,94 @@ def _fields_of_dialect(dialect: Any) -> list[Any]:
     return [getattr(dialect, field, False) for field in _CSV_FIELDS]
 
 
-def read_duckdb_macros(duckdb: Any) -> Settings:
-    """Return the macros of the connection that `duckdb.sql` uses."""
-    # The query takes over 20 ms, so only a program that can have a macro pays for it.
-    if not _may_define_macros(loaded_code=(len(sys.modules), len(linecache.cache))):
-        return {}
-    try:
-        with duckdb.default_connection().cursor() as cursor:  # which leaves a pending result alone
-            macros = cursor.execute(_MACROS_QUERY).fetchall()
-    except duckdb.Error:
-        return {}
-    return {"duckdb.macros": macros} if macros else {}
+def read_first_weekday(calendar: Any) -> Settings:
+    weekday = int(calendar.firstweekday())
+    return {"calendar.firstweekday": weekday} if weekday else {}
 
 
-@lru_cache(1)
-def _may_define_macros(loaded_code: object) -> bool:
-    words = ("MACRO ", "macro ", "FUNCTION ", "create function", '.sql"', ".sql'")
-    return any(is_in_user_source(word, loaded_code) for word in words)
+def read_text_domain(gettext: Any) -> Settings:
+    domain = gettext.textdomain()
+    choice = (domain, vars(gettext)["_localedirs"].get(domain))
+    return {} if choice == ("messages", None) else {"gettext.textdomain": repr(choice)}
+
+
+def read_mime_types(mimetypes: Any) -> Settings:
+    changes = _find_changed_tables(mimetypes, _MIME_TABLES)
+    return _if_chosen("mimetypes", changes, words=("add_type", "mimetypes.init", *_MIME_TABLES))
+
+
+def read_url_schemes(parse: Any) -> Settings:
+    changes = _find_changed_tables(parse, _SCHEME_LISTS)
+    return _if_chosen("urllib.schemes", changes, words=_SCHEME_LISTS)
+
+
+def read_email_charsets(charset: Any) -> Settings:
+    changes = _find_changed_tables(charset, _CHARSET_TABLES)
+    return _if_chosen("email.charsets", changes, words=("add_charset", "add_alias", "add_codec"))
+
+
+def read_xml_prefixes(element_tree: Any) -> Settings:
+    changes = _find_changed_entries(vars(element_tree)["_namespace_map"], _XML_PREFIXES)
+    return _if_chosen("xml.namespaces", changes, words=("register_namespace", "_namespace_map"))
+
+
+def read_log_levels(logging: Any) -> Settings:
+    changes = _find_changed_entries(vars(logging)["_levelToName"], _LOG_LEVELS)
+    return _if_chosen("logging.levels", changes, words=("addLevelName",))
+
+
+def read_sqlite_conversions(sqlite3: Any) -> Settings:
+    adapters = {repr(cls): adapter for (cls, _), adapter in dict(sqlite3.adapters).items()}
+    changes = [
+        (name, function)
+        for name, function in sorted((adapters | sqlite3.converters).items())
+        if not _is_made_by_library(function)
+    ]
+    words = ("register_adapter", "register_converter")
+    return _if_chosen("sqlite3.conversions", changes, words=words)
+
+
+def _is_made_by_library(function: Any) -> bool:
+    """Return whether only a library can have registered a function, as pandas does in `to_sql`."""
+    is_local = type(function) is FunctionType and "<locals>" in function.__qualname__
+    return is_local and not is_user_code(function)
+
+
+def _if_chosen(name: str, changes: list[Any], *, words: tuple[str, ...]) -> Settings:
+    """Return the changes to a registry as a setting, if the program names a way to make them.
+
+    Libraries also add entries, whenever they happen to be imported. That must not change the keys
+    of a program that leaves the registry alone.
+    """
+    return {name: changes} if changes and _is_mentioned(words) else {}
+
+
+def _find_changed_tables(module: Any, names: tuple[str, ...]) -> list[Any]:
+    """Compare some dicts or lists in a module with their defaults."""
+    defaults = _load_defaults(module, is_initialized=getattr(module, "inited", False))
+    changes = []
+    for name in names:
+        table = getattr(module, name)
+        if table != defaults[name]:
+            is_dict = isinstance(table, dict)
+            entries = _find_changed_entries(table, defaults[name]) if is_dict else list(table)
+            changes.append((name, entries))
+    return changes
+
+
+def _find_changed_entries(table: Mapping[Any, Any], defaults: Mapping[Any, Any]) -> list[Any]:
+    entries = dict.fromkeys(defaults) | dict(table)  # A removed entry is None.
+    return sorted((str(key), value) for key, value in entries.items() if value != defaults.get(key))
+
+
+@lru_cache(8)
+def _load_defaults(module: Any, *, is_initialized: bool) -> Mapping[str, Any]:
+    """Return the globals of a new copy of a module, whose import must have no side effects.
+
+    The defaults differ between versions of Python, and those of `mimetypes` between machines.
+    """
+    copy = module_from_spec(module.__spec__)
+    module.__spec__.loader.exec_module(copy)
+    if is_initialized:
+        copy.init()  # `mimetypes` reads the system's tables on first use
+    return vars(copy)
