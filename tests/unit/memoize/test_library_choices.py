@@ -281,6 +281,56 @@ def test_the_model_of_llama_index_is_an_input(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("declaration", ["_weights: list = PrivateAttr()", "pass"])
+def test_a_private_list_in_the_users_own_model_is_an_input(
+    project: Project, monkeypatch: pytest.MonkeyPatch, declaration: str
+) -> None:
+    core = pytest.importorskip("llama_index.core")
+    imports = f"""
+        from llama_index.core import MockEmbedding, VectorStoreIndex
+        from llama_index.core.schema import TextNode
+        from pydantic import PrivateAttr
+
+        class Own(MockEmbedding):
+            {declaration}
+
+            def __init__(self, weights):
+                super().__init__(embed_dim=1)
+                self._weights = weights
+
+            def _get_vector(self):
+                return self._weights
+    """
+    body = """
+        index = VectorStoreIndex([TextNode(text="tea", id_="a")])
+        return index.vector_store.data.embedding_dict["a"]
+    """
+    app = load(project, imports, body)
+    for weights in ([1.0], [2.0], [1.0]):
+        monkeypatch.setattr(core.Settings, "_embed_model", app.Own(weights))
+        assert app.f() == weights
+    assert len(app.RUNS) == 2
+
+
+@pytest.mark.slow
+def test_the_users_own_model_of_dspy_is_hashed_without_the_librarys_state(project: Project) -> None:
+    dspy = pytest.importorskip("dspy")
+    imports = """
+        import dspy
+
+        class Own(dspy.LM):
+            def __init__(self, stops):
+                super().__init__("openai/small")
+                self._stops = stops
+    """
+    app = load(project, imports, "return dspy.Predict('q -> answer').demos")
+    for stops in (["a"], ["b"], ["a"]):
+        with dspy.context(lm=app.Own(stops)):
+            app.f()
+    assert len(app.RUNS) == 2
+
+
+@pytest.mark.slow
 def test_a_hit_repeats_the_draws_of_a_seeded_faker(project: Project) -> None:
     faker = pytest.importorskip("faker")
     app = load(project, "from faker import Faker", "return Faker().name()")

@@ -17,7 +17,7 @@ from importlib.util import module_from_spec
 from types import FunctionType
 from typing import Any, NamedTuple
 
-from tiercluster.memoize.code.origins import is_user_code
+from tiercluster.memoize.code.origins import innermost, is_user_code
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs.generators import is_in_user_source
 
@@ -239,8 +239,30 @@ def _describe(value: Any, name: str, secrets: dict[str, Any], outer: Collection[
 
 
 def _is_internal(name: str, value: Any, owner: type) -> bool:
-    is_users_option = is_user_code(owner) and type(value) in (str, int, float)
-    return name.startswith("_") and name != "_engine_spec" and not is_users_option  # see `dspy.LM`
+    """Return whether an attribute of a model is private, and the library's own."""
+    if not name.startswith("_") or name == "_engine_spec":  # see `dspy.LM`
+        return False
+    if not is_user_code(owner):
+        return True
+    return type(value) not in (str, int, float) and name not in _find_users_attributes(owner)
+
+
+@lru_cache(16)
+def _find_users_attributes(cls: type) -> set[str]:
+    """Return the names that the user's part of a model declares or uses, but no library does."""
+    users_names = set[str]()
+    library_names = set[str]()
+    for base in cls.__mro__:
+        members = vars(base)
+        is_users = is_user_code(base)
+        names = users_names if is_users else library_names
+        names.update(members.get("__private_attributes__", ()))  # of pydantic
+
+        methods = members.values() if is_users else [members.get("__init__")]
+        for method in map(innermost, methods):
+            if type(method) is FunctionType:
+                names.update(method.__code__.co_names)
+    return users_names - library_names
 
 
 # --- tables and plots -----------------------------------------------------------------------------
