@@ -210,7 +210,7 @@ def _is_pickle(buffers: Sequence[Piece], flags: int) -> bool:
     """Return whether an encoded value is a pickle, either our own or one that a framework made."""
     if flags == RAW:  # The framework may have been given another serializer.
         data = view_of(buffers[0])
-        return data[:1] == pickle.PROTO and data[-1:] == pickle.STOP
+        return bytes(data[:1]) == pickle.PROTO and bytes(data[-1:]) == pickle.STOP
     return flags in (Encoding.PICKLE, Encoding.PICKLE_SECTIONS)
 
 

@@ -202,7 +202,8 @@ def _need_of_object(cell: Any) -> Hashable:
         return _need_of_unsigned(cell), int
     has_dtype = isinstance(cell, int | float | complex | str | datetime | timedelta)
     is_numpy_scalar = rows.library_of(cell) == "numpy" and not hasattr(cell, "__len__")
-    return type(cell) if has_dtype or is_numpy_scalar else _Need.WHOLE_TYPE
+    cls: type = type(cell)
+    return cls if has_dtype or is_numpy_scalar else _Need.WHOLE_TYPE
 
 
 def _need_of_fixed_text(width: int, cell: Any) -> Hashable:
