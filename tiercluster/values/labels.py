@@ -6,6 +6,7 @@ from .keys import decode_text
 
 DEFAULT = "(default)"
 OTHER = "(other)"
+_JOINERS = "\u200c\u200d"  # invisible parts of many emoji, and of Persian and Indic words
 
 
 def label_of(namespace: bytes | None) -> str:
@@ -29,7 +30,7 @@ def printable(name: bytes) -> str:
     r"""Render any bytes as one line of visible text.
 
     Backslashes, control characters and bytes that are not UTF-8 are written as ``\xNN``. So are
-    spaces, if the name begins or ends with one.
+    spaces, if the name begins or ends with one, and joiners that have nothing to join.
     """
     text = decode_text(name)
     always_escaped = {"\\"}
@@ -37,12 +38,21 @@ def printable(name: bytes) -> str:
         always_escaped.add(" ")
 
     parts = []
-    for character in text:
-        if character.isprintable() and character not in always_escaped:
+    for index, character in enumerate(text):
+        is_visible = character.isprintable() or _is_joining(text, index)
+        if is_visible and character not in always_escaped:
             parts.append(character)
         else:
             parts.append(_escape(character))
     return "".join(parts)
+
+
+def _is_joining(text: str, index: int) -> bool:
+    """Return whether this character is a joiner between two visible characters beyond ASCII."""
+    if text[index] not in _JOINERS or not 0 < index < len(text) - 1:
+        return False
+    neighbours = text[index - 1], text[index + 1]
+    return all(neighbour.isprintable() and not neighbour.isascii() for neighbour in neighbours)
 
 
 def _escape(character: str) -> str:

@@ -64,6 +64,13 @@ def test_labels_are_visible_and_differ_as_their_namespaces_do(names: list[bytes 
     assert all(label.isprintable() and label == label.strip() != "" for label in labels)
 
 
+def test_a_label_keeps_a_joiner_only_where_it_joins_something() -> None:
+    for joined in ("👩\u200d🔬", "🏳\ufe0f\u200d🌈", "می\u200cرود"):
+        assert label_of(joined.encode()) == joined
+    for invisible in ("te\u200dam", "\u200d🔬", "🔬\u200d", "👩\u200d\u200d🔬"):
+        assert "\u200d" not in label_of(invisible.encode())
+
+
 def test_hostile_names_are_one_series_each_and_valid_json() -> None:
     scraped, usages = Monitored(), tuple(Usage(name, 1, 2, 3, 4, 5, 6.0) for name in NAMES)
     usage = NodeUsage(scraped.state.map.ring_version, 0.0, held=usages, read=usages)
