@@ -21,5 +21,14 @@ each subject, and `verdicts.py` has what they share.
 
 from .dispatch import apply, apply_frame, outcome_of
 from .guard import refusal_of_exclusion, refusal_of_slow
+from .quotas import NAMESPACE_ID, namespace_id
 
-__all__ = ["apply", "apply_frame", "outcome_of", "refusal_of_slow", "refusal_of_exclusion"]
+__all__ = [
+    "apply",
+    "apply_frame",
+    "outcome_of",
+    "refusal_of_slow",
+    "refusal_of_exclusion",
+    "NAMESPACE_ID",
+    "namespace_id",
+]

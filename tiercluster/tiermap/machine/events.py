@@ -33,6 +33,7 @@ from tiercluster.tiermap.types import (
 )
 
 from .disks import EXCLUDED, INCLUDED
+from .quotas import NAMESPACE_ID, namespace_id
 from .voters import describe_voters
 
 _LOSSES = {
@@ -166,9 +167,15 @@ def _stop_event(after: TierMap, command: Command) -> Event:
 
 
 def _quota_event(before: TierMap, after: TierMap, command: LimitNamespace) -> Event:
-    """Build the event for a changed quota. It omits the namespace: any client may read events."""
+    """Build the event for a changed quota."""
     old_bytes = dict(before.quotas).get(command.namespace, 0)
     new_bytes = command.limit_bytes
+    evidence: Evidence = (("old_bytes", old_bytes), ("new_bytes", new_bytes))
+
+    # Any client may read events, so they must not contain the name of a namespace.
+    if after.hash_secret:
+        evidence = ((NAMESPACE_ID, namespace_id(after, command.namespace)), *evidence)
+
     return _create_event(
         after,
         command,
@@ -176,7 +183,7 @@ def _quota_event(before: TierMap, after: TierMap, command: LimitNamespace) -> Ev
         from_state="LIMITED" if old_bytes else "UNLIMITED",
         to_state="LIMITED" if new_bytes else "UNLIMITED",
         reason="the quota of a namespace changed",
-        evidence=(("old_bytes", old_bytes), ("new_bytes", new_bytes)),
+        evidence=evidence,
     )
 
 

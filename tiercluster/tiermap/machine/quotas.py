@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hmac
 from dataclasses import replace
 
 from tiercluster.tiermap.commands import (
@@ -13,6 +14,13 @@ from tiercluster.tiermap.types import (
 )
 
 from .verdicts import Verdict, done, noop, refused
+
+NAMESPACE_ID = "namespace_id"  # in the evidence of a quota's event
+
+
+def namespace_id(tier_map: TierMap, namespace: bytes) -> str:
+    """Return a stand-in for a namespace's name, which only members can match with the name."""
+    return hmac.digest(tier_map.hash_secret, namespace, "sha256")[:6].hex()
 
 
 def limit_namespace(tier_map: TierMap, command: LimitNamespace) -> Verdict:
