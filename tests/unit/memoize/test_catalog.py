@@ -247,16 +247,23 @@ def test_beyond_its_limits_an_explanation_is_less_exact(
     assert {app.f.explain(x).reason for x in (1, 2)} == {"invalidated", "never computed"}
 
 
-def test_the_dashboard_reads_a_limited_part(
+def test_the_dashboard_counts_all_results_and_pauses_while_it_does(
     served: ServedCluster, cache: Client, monkeypatch: Patch
 ) -> None:
     raw_catalog(cache).clear()
     list(map(cache.cached(lambda x: x), range(9)))
-    monkeypatch.setattr(functions_page, "MAX_ENTRIES", 5)
+    cache.cached(lambda: bytes(900))()
+    pauses: list[float] = []
+    monkeypatch.setattr(listings, "MAX_BUFFERED_KEYS", 5)
     monkeypatch.setattr(functions_page, "TIMEOUT_S", 30)
+    monkeypatch.setattr(functions_page, "FULL_SPEED_S", 0)
+    monkeypatch.setattr(functions_page, "sleep", pauses.append)
+
     told = functions_page.functions_document(served.address.split(","), None)
     assert told is not None
-    assert (told["partial"], told["functions"][0]["results"] <= 5) == (True, True)
+    assert not told["partial"]
+    assert [function["results"] for function in told["functions"]] == [1, 9]
+    assert pauses
 
 
 def test_the_async_client_has_the_same(served: ServedCluster) -> None:
@@ -296,15 +303,16 @@ def test_arguments_that_a_wrapper_shifts_are_neither_ignored_nor_shown(cache: Cl
     assert {result.arguments for result in cached.results()} == {"args[0]=***"}
 
 
-def test_a_limited_listing_checks_only_the_largest_functions(
-    cache: Client, monkeypatch: Patch
+@pytest.mark.parametrize(("max_functions", "is_partial"), [(1, True), (2, False)])
+def test_a_listing_says_if_it_has_left_out_functions(
+    cache: Client, max_functions: int, is_partial: bool
 ) -> None:
-    monkeypatch.setattr(listings, "MAX_LISTED_FUNCTIONS", 1)
-    cache.cached(lambda: b"x")()
-    cache.cached(lambda: b"x" * 99)()
-    found, is_partial = runner_of(cache)(listings.Listing(api_of(cache)).limited_stats(100))
-    assert ([result.size_bytes for result in found], is_partial) == ([99], True)
-    assert len(cache.functions()) == 2
+    list(map(cache.cached(lambda x: x), range(3)))
+    list(map(cache.cached(lambda x: -x), range(3)))
+    listing = listings.Listing(api_of(cache), max_functions=max_functions)
+    found = runner_of(cache)(listing.stats())
+    assert [function.results for function in found] == [3] * max_functions
+    assert listing.is_partial == is_partial
 
 
 def test_a_preview_leaves_out_secrets_of_common_names_and_forms(cache: Client) -> None:
@@ -402,14 +410,6 @@ def test_large_entries_of_the_catalog_are_read_one_reply_at_a_time(cache: Client
     raw.delete_prefix(start)
     assert listed.results == 1
     assert MAX_VALUE_BYTES <= max(read_bytes) < 3 * MAX_VALUE_BYTES
-
-
-def test_a_limited_listing_that_runs_out_of_time_is_partial(
-    cache: Client, monkeypatch: Patch
-) -> None:
-    cache.cached(lambda: 1)()
-    monkeypatch.setattr(listings, "monotonic", itertools.count(step=1000).__next__)
-    assert runner_of(cache)(listings.Listing(api_of(cache)).limited_stats(100)) == ([], True)
 
 
 def test_a_listed_name_has_its_hash_only_if_another_would_look_the_same() -> None:

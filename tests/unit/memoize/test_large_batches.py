@@ -18,10 +18,8 @@ from tiercluster import Client
 from tiercluster.client import background
 from tiercluster.embedded.background_sync import BackgroundSync
 from tiercluster.memoize.calls import batches, rows
-from tiercluster.memoize.catalog.listings import Listing
 from tiercluster.memoize.catalog.records import MAX_UNSAMPLED_ROWS, QUICK_ROW_S, SAMPLE_ROWS
 from tiercluster.operations.operations import OnceStoreOp, PeekOp
-from tiercluster.operations.steps import run
 from tiercluster.values.encodings import COSTLY_S
 from tiercluster.values.envelopes import is_claim
 
@@ -240,16 +238,6 @@ def test_rows_are_found_after_someone_else_has_cleared_the_function(store: Clien
     cached.invalidate(ITEMS[:-1])
 
     assert [function.results for function in store.functions()] == [1]
-
-
-@pytest.mark.parametrize(("max_keys", "is_partial"), [(100, False), (len(ITEMS) - 1, True)])
-def test_a_limited_listing_says_if_it_has_not_counted_all_rows(
-    memory: Memory, max_keys: int, is_partial: bool
-) -> None:
-    Batched(memory, scale, size=100)(ITEMS)
-
-    (function,), has_left_out = run(Listing(memory.api).limited_stats(max_keys), memory.carry_out)
-    assert (function.results, has_left_out) == (min(max_keys, len(ITEMS)), is_partial)
 
 
 def test_a_row_without_a_record_is_explained(store: Client) -> None:

@@ -14,14 +14,11 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 from typing import Final
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api
 from tiercluster.calls.scans import OnKeys, ignore_keys
-from tiercluster.common.clock import monotonic
-from tiercluster.errors import DeadlineExceeded
 from tiercluster.operations.steps import Procedure
 from tiercluster.values.keys import CATALOG, decode_text, encode_text, scope_prefix
 from tiercluster.values.result_keys import ResultKey
@@ -44,7 +41,6 @@ from .reports import FunctionStats, compressed_size, without_hash
 from .stored import StoredRecord, filter_stored, peek_stored_results
 from .versions import current_versions
 
-MAX_LISTED_FUNCTIONS: Final = 50  # in `Listing.limited_stats`; each takes a few round trips
 # Keys that are collected and then sorted by function, since a cluster's scan mixes functions.
 MAX_BUFFERED_KEYS: Final = 20_000
 MIN_SKIPPED_KEYS: Final = 200  # A scan can skip only a few functions, so it chooses large ones.
@@ -57,7 +53,6 @@ class ListedFunction:
         name: The function's full name; empty until a valid entry has been read.
         api: The `Api` for the function's namespace, once the name is known.
         catalog_prefix: The start of the encoded keys of its catalog entries.
-        has_uncounted_rows: Whether `count_rows` has stopped at its limit.
     """
 
     def __init__(self, api: Api, catalog_prefix: bytes) -> None:
@@ -87,7 +82,6 @@ class ListedFunction:
         self._result_count = 0
         self._bytes_by_version = Counter[str]()
         self._saved_bytes = 0  # by compression
-        self.has_uncounted_rows = False  # whether the counting has stopped at its limit
 
     @property
     def namespace(self) -> str:
@@ -212,7 +206,7 @@ class ListedFunction:
         stored_records = yield from filter_stored(self.api, records)
         self._add_to_totals(stored_records)
 
-    def count_rows(self, max_keys: int | None = None) -> Procedure[None]:
+    def count_rows(self) -> Procedure[None]:
         """Count the results (rows) of a batched function by their keys, as most have no record.
 
         Call this after all calls of `count_results`.
@@ -220,15 +214,11 @@ class ListedFunction:
         if not self._batched_versions:
             return
 
-        scanned_count = 0
         default_key_prefix = self.name + ":{"  # the hash of the arguments follows
-        scan = scans.KeyScan(self.api, default_key_prefix, match=None, limit=max_keys)
+        scan = scans.KeyScan(self.api, default_key_prefix, match=None, limit=None)
         while not scan.is_done:
             page = yield from scan.encoded_keys()
-            scanned_count += len(page)
             yield from self._add_rows_to_totals(page)
-
-        self.has_uncounted_rows = scanned_count == max_keys  # the scan has stopped at its limit
 
     def _add_rows_to_totals(self, result_keys: Sequence[bytes]) -> Procedure[None]:
         """Count the valid results under these keys that a batched version has stored."""
@@ -402,18 +392,27 @@ class ListedFunction:
 
 # Is called with a function, and some of the keys of its catalog entries in sorted order.
 Visitor = Callable[[ListedFunction, Sequence[bytes]], Procedure[object]]
-_KeysByFunction = Mapping[ListedFunction, Sequence[bytes]]
 
 
 class Listing:
     """One listing of the functions in the namespace of ``api``, or in all namespaces.
 
     Its memory does not grow with the number of results, and only each of its steps has a timeout.
+
+    Attributes:
+        is_partial: Whether functions were left out, because there are more than ``max_functions``.
     """
 
     def __init__(
-        self, api: Api, *, everywhere: bool = False, on_keys: OnKeys = ignore_keys
+        self,
+        api: Api,
+        *,
+        everywhere: bool = False,
+        on_keys: OnKeys = ignore_keys,
+        max_functions: int | None = None,
     ) -> None:
+        self.is_partial = False
+        self._max_functions = max_functions
         self._api = api
         self._catalog_api = api_for(api, CATALOG)
         self._scan_prefix = "" if everywhere else scope_prefix(api.space.name)
@@ -495,26 +494,7 @@ class Listing:
             yield from function.count_rows()
             if not function.is_empty:
                 all_stats.append((yield from function.read_stats()))
-        return _largest_first(all_stats)
-
-    def limited_stats(self, max_keys: int) -> Procedure[tuple[list[FunctionStats], bool]]:
-        """Compute the statistics of the largest functions, within limits on time and on keys.
-
-        Only the first ``max_keys`` catalog entries are used, and at most `MAX_LISTED_FUNCTIONS`
-        functions are listed. Return their statistics, and whether anything was left out.
-        """
-        # Spend at most half of the time on estimating which functions are the largest.
-        estimate_deadline = monotonic() + self._api.options.timeout / 2
-        keys = yield from scans.all_keys(self._catalog_api, self._scan_prefix, max_keys)
-        keys_by_function = dict(self._group_by_function(keys))
-        all_stats, left_out = yield from _compute_stats_of_largest(
-            keys_by_function, estimate_deadline, max_rows=max_keys
-        )
-
-        has_unread_keys = len(keys) == max_keys
-        has_uncounted_rows = any(function.has_uncounted_rows for function in keys_by_function)
-        is_partial = has_unread_keys or has_uncounted_rows or bool(left_out)
-        return _largest_first(all_stats), is_partial
+        return sorted(all_stats, key=lambda stats: (-stats.size_bytes, stats.name))
 
     def _find_newest_records(self, versions: Mapping[ListedFunction, set[str]]) -> Procedure[None]:
         """Scan the catalog again for the newest record of each of these versions, if any."""
@@ -537,12 +517,15 @@ class Listing:
                 index += 1
                 continue
 
-            if prefix not in self._functions:
-                self._functions[prefix] = ListedFunction(self._api, prefix)
-
             function_keys = _keys_starting_with(prefix, sorted_keys)
-            yield self._functions[prefix], function_keys
             index += len(function_keys)
+
+            if prefix not in self._functions:
+                if len(self._functions) == self._max_functions:
+                    self.is_partial = True
+                    continue
+                self._functions[prefix] = ListedFunction(self._api, prefix)
+            yield self._functions[prefix], function_keys
 
 
 def _is_worth_skipping(function: ListedFunction, key_count: int) -> bool:
@@ -551,82 +534,6 @@ def _is_worth_skipping(function: ListedFunction, key_count: int) -> bool:
     A scan can skip only a few prefixes, so that is saved for the functions with many entries.
     """
     return bool(function.name) and key_count >= MIN_SKIPPED_KEYS
-
-
-def _compute_stats_of_largest(
-    keys_by_function: _KeysByFunction, estimate_deadline: float, *, max_rows: int
-) -> Procedure[tuple[list[FunctionStats], set[ListedFunction]]]:
-    """Return the statistics of the largest functions, and the functions that had to be left out."""
-    all_stats = []
-    left_out = set(keys_by_function)
-    with suppress(DeadlineExceeded):
-        sizes = yield from _estimate_sizes(keys_by_function, estimate_deadline)
-
-        # A function that still has no name has no valid entries, so there is nothing to list.
-        left_out -= {function for function in sizes if not function.name}
-
-        for function in _select_largest_named(sizes):
-            stats = yield from _compute_stats(function, keys_by_function[function], max_rows)
-            if not function.is_empty:
-                all_stats.append(stats)
-            left_out.remove(function)
-    return all_stats, left_out
-
-
-def _select_largest_named(sizes: Mapping[ListedFunction, int]) -> list[ListedFunction]:
-    named = [function for function in sizes if function.name]
-    named.sort(key=lambda function: sizes[function], reverse=True)
-    return named[:MAX_LISTED_FUNCTIONS]
-
-
-def _estimate_sizes(
-    keys_by_function: _KeysByFunction, deadline: float
-) -> Procedure[dict[ListedFunction, int]]:
-    """Estimate how many bytes each function stores, for as many functions as time allows."""
-    most_entries_first = sorted(
-        keys_by_function, key=lambda function: len(keys_by_function[function]), reverse=True
-    )
-
-    sizes = {}
-    for function in most_entries_first:
-        if monotonic() > deadline:
-            break
-        sizes[function] = yield from _estimate_size(function, keys_by_function[function])
-    return sizes
-
-
-def _estimate_size(function: ListedFunction, keys: Sequence[bytes]) -> Procedure[int]:
-    """Estimate how many bytes a function stores, from the number of its records."""
-    keys_by_version = yield from function.identify(keys)
-    record_count = sum(len(record_keys) for record_keys in keys_by_version.values())
-    return record_count * function.typical_bytes
-
-
-def _compute_stats(
-    function: ListedFunction, keys: Sequence[bytes], max_rows: int
-) -> Procedure[FunctionStats]:
-    """Compute the statistics of one function from the given keys of its catalog entries."""
-    yield from function.count_results(keys)
-    yield from function.count_rows(max_rows)  # the results of batched calls
-    yield from _find_current_version(function, keys)
-    return (yield from function.read_stats())
-
-
-def _find_current_version(function: ListedFunction, keys: Sequence[bytes]) -> Procedure[None]:
-    """Update ``function.newest_version`` to the code version that has stored the newest result.
-
-    So far, that is a guess from one record of each version. The guessed version usually has the
-    most records, so it is cheaper to test the guess by reading the records of the other versions.
-    """
-    other_versions = function.other_versions
-    if not other_versions:
-        return
-    yield from function.find_newest_records(keys, other_versions)
-
-    # If one of them had a newer result, the guessed version is now among the `other_versions`.
-    # Its records have to be read after all, since it may have a still newer result.
-    still_unread = function.other_versions - other_versions
-    yield from function.find_newest_records(keys, still_unread)
 
 
 def matches_name(full_name: str, name: str) -> bool:
@@ -640,7 +547,3 @@ def matches_name(full_name: str, name: str) -> bool:
 def _keys_starting_with(prefix: bytes, sorted_keys: Sequence[bytes]) -> Sequence[bytes]:
     next_prefix = prefix[:-1] + bytes([prefix[-1] + 1])
     return sorted_keys[bisect_left(sorted_keys, prefix) : bisect_left(sorted_keys, next_prefix)]
-
-
-def _largest_first(all_stats: list[FunctionStats]) -> list[FunctionStats]:
-    return sorted(all_stats, key=lambda stats: (-stats.size_bytes, stats.name))

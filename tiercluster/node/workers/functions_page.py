@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import asdict
+from time import sleep
 from typing import Any
 
 import zmq
@@ -16,39 +17,57 @@ from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.catalog.listings import Listing
-from tiercluster.memoize.catalog.reports import short_names
+from tiercluster.memoize.catalog.reports import escape_unprintable, short_names
 from tiercluster.operations.operations import Operation
 from tiercluster.operations.options import make_options
-from tiercluster.operations.steps import Step, run, with_deadline
-from tiercluster.values.keys import Space
+from tiercluster.operations.steps import Step, run
+from tiercluster.values.keys import Space, encode_text
+from tiercluster.values.labels import label_of
 
-MAX_ENTRIES = 5000  # of the catalog; decoding them takes time from the shard's thread
-TIMEOUT_S = 2.5  # for all of it: the port of a machine waits 3 s for its node
+MAX_FUNCTIONS = 5000  # Each takes some of the node's memory. Their results take none.
+TIMEOUT_S = 2.0  # for each request
+# The count shares its process with the shard. After FULL_SPEED_S, it therefore follows each request
+# with a pause that is PAUSE_FACTOR times as long as its work.
+FULL_SPEED_S = 1.0
+PAUSE_FACTOR = 3
 
 
 def functions_document(seeds: Sequence[str], keys: CurveKeys | None) -> dict[str, Any] | None:
-    """Return the statistics of the largest cached functions; None if the cluster fails.
+    """Return the statistics that `tiercluster functions` shows; None if the cluster fails.
 
-    The document contains no cache keys and no arguments.
+    This goes through all results, so it can take minutes. The document contains no cache keys and
+    no arguments.
     """
+    store = ClusterStore(tuple(seeds), TIMEOUT_S, keys)
+    listing = Listing(_make_api(store), everywhere=True, max_functions=MAX_FUNCTIONS)
+    working_since = monotonic() + FULL_SPEED_S
 
-    # The query is a generator of operations on the cluster. `run` passes each one to this function.
+    # The listing is a generator of operations on the cluster. `run` passes each to this function.
     def run_step(step: Step) -> None:
+        nonlocal working_since
         assert isinstance(step, Operation)
         pool.call(step, TIMEOUT_S)
 
-    store = ClusterStore(tuple(seeds), TIMEOUT_S, keys)
-    query = Listing(_make_api(store), everywhere=True).limited_stats(MAX_ENTRIES)
+        work_s = monotonic() - working_since
+        if work_s > 0:
+            sleep(PAUSE_FACTOR * work_s)
+            working_since = monotonic()
+
     try:
         with closing(store.connect()) as pool:
-            deadline = monotonic() + TIMEOUT_S
-            all_stats, is_partial = run(with_deadline(deadline, query), run_step)
+            all_stats = run(listing.stats(), run_step)
     except TierclusterError, OSError, zmq.ZMQError:
         return None
 
-    labels = short_names(stats.name for stats in all_stats)
-    functions = [asdict(stats) | {"label": labels[stats.name]} for stats in all_stats]
-    return {"functions": functions, "partial": is_partial}
+    names = short_names(stats.name for stats in all_stats)
+    functions = []
+    for stats in all_stats:
+        labels = {
+            "label": escape_unprintable(names[stats.name]),
+            "namespace_label": label_of(encode_text(stats.namespace)),
+        }
+        functions.append(asdict(stats) | labels)
+    return {"functions": functions, "partial": listing.is_partial}
 
 
 def _make_api(store: ClusterStore) -> Api:

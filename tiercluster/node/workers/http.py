@@ -55,8 +55,11 @@ from tiercluster.node.monitoring.page.document import (
 )
 from tiercluster.node.monitoring.page.monitoring import OWN_ONLY, liveness, metrics_text, readiness
 from tiercluster.node.monitoring.page.round_robin import RoundRobin
+from tiercluster.node.monitoring.quota_events import with_namespace_names
 from tiercluster.platforms.socket_owners import is_from_own_user
 from tiercluster.tiermap import Member, NodeState, TierMap
+
+from .function_counts import NO_FUNCTIONS, FunctionCounts
 
 GetView = Callable[[], NodeView]
 METRICS = CONTENT_TYPE_LATEST
@@ -367,7 +370,6 @@ def handler_of(
 
 SNAPSHOT_TTL_S = 1.0  # how long the cluster's state is cached
 USAGE_TTL_S = 4.0  # how long the usage by namespace is cached
-FUNCTIONS_TTL_S = 15.0  # how long the statistics of cached functions are cached
 IDLE_S = 30.0  # without a reader; then the connections to other members are closed
 ANSWER_S = 0.25  # for all members together
 CONNECT_S = 1.0  # the same for new connections
@@ -429,10 +431,7 @@ class StatusPage:
         self._usage_at = -math.inf
 
         # 3. The statistics of cached functions.
-        self._functions_lock = threading.Lock()
-        self._functions: dict[str, Any] = {"functions": [], "time": None}
-        self._functions_at = -math.inf
-        self._cluster_state_at_last_read: tuple[int, bool] | None = None  # (map version, serving)
+        self._functions = FunctionCounts(members.functions)
 
     def document(self, since: int) -> bytes:
         """Return the cluster's state as JSON, with the changes after map version ``since``."""
@@ -452,35 +451,10 @@ class StatusPage:
             return self._usage
 
     def functions(self) -> bytes:
-        """Return the statistics of cached functions as JSON.
-
-        If they cannot be read, the last ones are returned, and marked as outdated.
-        """
+        """Return the statistics of cached functions as JSON."""
         if self.hides_names:
-            return b'{"functions": [], "partial": false, "outdated": false, "time": null}'
-
-        with self._functions_lock:
-            view = self._view()
-            age_s = monotonic() - self._functions_at
-
-            # A change in the cluster, such as a lost node, can make the figures wrong early.
-            cluster_state = view.map.version, view.serving
-            has_cluster_changed = cluster_state != self._cluster_state_at_last_read
-            needs_early_refresh = has_cluster_changed and age_s >= SNAPSHOT_TTL_S
-
-            if age_s >= FUNCTIONS_TTL_S or needs_early_refresh:
-                self._refresh_functions(view.map)
-                self._cluster_state_at_last_read = cluster_state
-            return json.dumps(self._functions).encode()
-
-    def _refresh_functions(self, tier_map: TierMap) -> None:
-        """Fetch the functions' statistics again, or else mark the last ones as outdated."""
-        document = self._members.functions(tier_map)
-        if document is None:
-            self._functions |= {"partial": True, "outdated": True}
-        else:
-            self._functions = document | {"outdated": False, "time": time.time()}
-        self._functions_at = monotonic()
+            return json.dumps(NO_FUNCTIONS).encode()
+        return json.dumps(self._functions.latest(self._view())).encode()
 
     def _refresh_usage(self) -> None:
         """Ask the next batch of members for their usage, and rebuild the cached document."""
@@ -499,6 +473,9 @@ class StatusPage:
         last answers are used.
         """
         view = self._view()
+        if not self.hides_names:
+            view = with_namespace_names(view)
+
         rotation = self._status_rotation
         batch = rotation.next_batch(view.map)
         rotation.record_answers(batch, self._members.collect(batch))
@@ -514,7 +491,9 @@ class StatusPage:
         """Use these reloaded security keys for the dashboard's queries to other members."""
         with self._lock:
             self._members.use_keys(keys)
-            self._usage_at = -math.inf  # The cached usage may show names that are hidden now.
+            # The cached documents may show names that are hidden now.
+            self._usage_at = -math.inf
+            self._snapshot_at = -math.inf
 
     def close(self) -> None:
         with self._lock:
