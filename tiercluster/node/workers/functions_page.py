@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import asdict
-from time import sleep
+from time import sleep, thread_time
 from typing import Any
 
 import zmq
@@ -14,7 +14,6 @@ from tiercluster.calls.api import Api
 from tiercluster.calls.failures import Swallowed
 from tiercluster.cluster.cluster_store import ClusterStore
 from tiercluster.cluster.net.curve_keys import CurveKeys
-from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.catalog.listings import Listing
 from tiercluster.memoize.catalog.reports import escape_unprintable, short_names
@@ -26,8 +25,8 @@ from tiercluster.values.labels import label_of
 
 MAX_FUNCTIONS = 5000  # Each takes some of the node's memory. Their results take none.
 TIMEOUT_S = 2.0  # for each request
-# The count shares its process with the shard. After FULL_SPEED_S, it therefore follows each request
-# with a pause that is PAUSE_FACTOR times as long as its work.
+# The count shares its process with the shard. Once it has used FULL_SPEED_S of CPU time, it follows
+# each request with a pause that is PAUSE_FACTOR times the CPU time since the last pause.
 FULL_SPEED_S = 1.0
 PAUSE_FACTOR = 3
 
@@ -40,7 +39,7 @@ def functions_document(seeds: Sequence[str], keys: CurveKeys | None) -> dict[str
     """
     store = ClusterStore(tuple(seeds), TIMEOUT_S, keys)
     listing = Listing(_make_api(store), everywhere=True, max_functions=MAX_FUNCTIONS)
-    working_since = monotonic() + FULL_SPEED_S
+    working_since = thread_time() + FULL_SPEED_S
 
     # The listing is a generator of operations on the cluster. `run` passes each to this function.
     def run_step(step: Step) -> None:
@@ -48,10 +47,10 @@ def functions_document(seeds: Sequence[str], keys: CurveKeys | None) -> dict[str
         assert isinstance(step, Operation)
         pool.call(step, TIMEOUT_S)
 
-        work_s = monotonic() - working_since
+        work_s = thread_time() - working_since
         if work_s > 0:
             sleep(PAUSE_FACTOR * work_s)
-            working_since = monotonic()
+            working_since = thread_time()
 
     try:
         with closing(store.connect()) as pool:
