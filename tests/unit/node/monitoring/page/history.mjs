@@ -113,6 +113,25 @@ assert.equal(page.addressed(prune, "[fd00::1]:7701"), `${prune} --cluster '[fd00
 for (const other of ["dmesg", "tiercluster keygen --rotate finish"])
   assert.equal(page.addressed(other, "h:1"), other);
 
+// If the page's node is lost, commands name a few other machines first.
+const node = (id, host, more) => ({ id, host, address: `${id}:1`, state: "UP", ...more });
+const nodes = [
+  ...[node("a0", "a"), node("a1", "a"), node("b0", "b"), node("b1", "b")],
+  ...[node("c", "", { state: "DOWN" }), node("d", "", { answers: false }), node("e", "")],
+];
+assert.equal(page.contacts({ node: "a0", nodes }, false), "a0:1");
+assert.equal(page.contacts({ node: "a0", nodes }, true), "b0:1,e:1,d:1,a0:1");
+assert.equal(page.contacts({ node: "a0", nodes: nodes.slice(0, 3) }, true), "b0:1,a1:1,a0:1");
+assert.equal(page.contacts({ node: "a0", nodes: [] }, true), null);
+
+assert.deepEqual([-61, -0.04, -0.0001, 0.25, 12].map(page.timeSaved), [
+  "-1 min 1 s",
+  "-40 ms",
+  "0 ms",
+  "250 ms",
+  "12 s",
+]);
+
 const evidence = { out_s: 15.1, holds_bytes: 500, left_behind: 3 };
 assert.deepEqual(Object.entries(evidence).map(page.fact), [
   ["out of service for", "15.1 s"],
@@ -127,10 +146,12 @@ assert.deepEqual(
     { kind: "cut_off", level: "failure", text: "n1 sees no quorum", advice: "fix the network" },
     { level: "failure", text: "n2 is silent", advice: "check it" },
     { level: "failure", text: "n3 is silent", advice: "check it" },
-    { level: "note", text: "n1/warm is drained", advice: "restore it" },
+    { level: "note", text: "n1 is syncing", advice: "wait" },
+    { kind: "tier_drained", level: "note", text: "n1/warm is drained", advice: "restore it" },
   ]),
   [
     { problem: "There is no quorum", advice: "start the voters" },
     { problem: "n2 is silent; n3 is silent", advice: "check it" },
+    { problem: "n1/warm is drained", advice: "restore it" },
   ],
 );

@@ -24,6 +24,8 @@ const WORDS = {
 };
 const MAX_WORDS = 5; // clauses of the headline
 const WITHOUT_CLUSTER = ["config", "dev", "keygen", "start"]; // commands that take no --cluster
+const DRAINED = ["node_drained", "tier_drained"]; // mere notes, but only an operator can end them
+const MAX_CONTACTS = 3; // other nodes that a command names, if the page's node is lost
 const ROLES = ["VOTER", "NON_VOTER"]; // their events say nothing about a node's health
 
 /** A tier's state for readers: DOWN with its node, unless an operator took it out. */
@@ -143,7 +145,8 @@ export function remedies(findings) {
   const hasQuorum = !findings.some((one) => one.kind === "no_quorum");
   for (const { kind, level, text, advice } of findings) {
     if (!hasQuorum && ["cut_off", "not_serving"].includes(kind)) continue; // they follow from that
-    if (level !== "note" && advice) problems.set(advice, [...(problems.get(advice) ?? []), text]);
+    const needsAction = level !== "note" || DRAINED.includes(kind);
+    if (needsAction && advice) problems.set(advice, [...(problems.get(advice) ?? []), text]);
   }
   return [...problems].map(([advice, texts]) => {
     const others = texts.length > MAX_WORDS ? [`and ${texts.length - MAX_WORDS} more`] : [];
@@ -187,11 +190,38 @@ export function duration(exactSeconds) {
   return rest && seconds < 10 * unit ? `${whole} ${rest} ${small}` : whole;
 }
 
+export const isSlower = (savedSeconds) => Math.round(savedSeconds * 1000) < 0;
+
+/** A duration that may be negative, in milliseconds if it is under a second. */
+export function timeSaved(seconds) {
+  if (isSlower(seconds)) return `-${timeSaved(-seconds)}`;
+  return seconds < 1 ? `${Math.round(seconds * 1000)} ms` : duration(seconds);
+}
+
+/** `answers` is null for a node whose turn to be asked has not come yet. */
+export const isUp = (node) => node.state === "UP" && node.answers !== false;
+
+/** The value of --cluster: the page's node, or first some others if it is lost. Null if unknown. */
+export function contacts(told, isLost) {
+  const own = told.nodes.find((node) => node.id === told.node);
+  if (own && !isLost) return own.address;
+
+  // The shards of a machine fail together, so prefer one node of each other machine.
+  const machineOf = (node) => node.host || node.id;
+  const candidates = told.nodes.filter((node) => node !== own && node.state === "UP");
+  const others = [...candidates.filter(isUp), ...candidates.filter((node) => !isUp(node))];
+  const oneEach = [...Map.groupBy(others, machineOf).values()].map((nodes) => nodes[0]);
+  const elsewhere = oneEach.filter((node) => !own || machineOf(node) !== machineOf(own));
+  const bestFirst = [...new Set([...elsewhere, ...others])];
+  const chosen = [...bestFirst.slice(0, MAX_CONTACTS), own].filter(Boolean);
+  return chosen.map((node) => node.address).join(",") || null;
+}
+
 /** A command line that acts on the cluster at this address, whatever the shell's variables say. */
 export function addressed(line, address) {
   const [program, command] = line.split(" ");
   if (!address || program !== "tiercluster" || WITHOUT_CLUSTER.includes(command)) return line;
-  const isPlain = /^[\w.:-]+$/.test(address); // A shell takes the brackets of IPv6 for a pattern.
+  const isPlain = /^[\w.:,-]+$/.test(address); // A shell takes the brackets of IPv6 for a pattern.
   return `${line} --cluster ${isPlain ? address : `'${address.replaceAll("'", "")}'`}`;
 }
 
@@ -203,9 +233,11 @@ const LABELS = {
   silent: "no response for",
   to_trip: "noticed in",
 };
+const QUOTAS = { old_bytes: "old quota", new_bytes: "new quota" }; // 0 bytes stand for none
 
 /** One item of an event's evidence in words, as a label and a value with its unit. */
 export function fact([name, value]) {
+  if (Object.hasOwn(QUOTAS, name)) return [QUOTAS[name], value ? size(value) : "unlimited"];
   const [, stem, unit] = name.match(/^(.*?)(?:_(s|ms|bytes))?$/s);
   const label = LABELS[stem] ?? stem.replaceAll("_", " ");
   return [label, unit === "bytes" ? size(value) : `${value} ${unit ?? ""}`.trim()];

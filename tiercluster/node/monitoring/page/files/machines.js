@@ -5,6 +5,7 @@ import {
   aside,
   count,
   isTold,
+  isUp,
   nodeOf,
   percent,
   plain,
@@ -112,6 +113,3 @@ function about(machine, nodes, ills, told) {
     .filter(Boolean)
     .join(" · ");
 }
-
-/** `answers` is null for a node whose turn to be asked has not come yet. */
-export const isUp = (node) => node.state === "UP" && node.answers !== false;

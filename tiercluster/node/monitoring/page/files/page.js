@@ -4,8 +4,8 @@ import { Card } from "./card.js";
 import { useCluster, withCode } from "./commands.js";
 import { h, put, putAll } from "./dom.js";
 import { clock, day, eventItem, moment } from "./events.js";
-import { count, headline, isTold, percent, remedies, ticks } from "./history.js";
-import { MachineRow, indexed, isUp } from "./machines.js";
+import { contacts, count, headline, isTold, isUp, percent, remedies, ticks } from "./history.js";
+import { MachineRow, indexed } from "./machines.js";
 import { fetchJson, poll } from "./poll.js";
 import { NodeRow, head } from "./rows.js";
 
@@ -67,9 +67,19 @@ async function refresh() {
 function lose() {
   const { told } = shown;
   const old = told ? ` Showing the state as of ${moment(told.time)}.` : "";
-  put($("lost"), `${told?.node ?? "The node"} is not responding.${old} Retrying.`);
-  $("lost").hidden = false;
+  const parts = [`${told?.node ?? "The node"} is not responding.${old} Retrying. `];
   shown.isLost = true;
+  if (told) {
+    useCluster(contacts(told, true), told.has_keys);
+    showRemedies(told); // Their commands need the new addresses too.
+    const advice =
+      told.nodes.length > 1
+        ? "run `tiercluster doctor` to ask the other nodes, or open the dashboard of one of them"
+        : `check that ${told.node} is running, and read its log`;
+    parts.push(h("span", {}, "What to do: ", ...withCode(advice), "."));
+  }
+  putAll($("lost"), parts);
+  $("lost").hidden = false;
   showHeadline();
 }
 
@@ -79,8 +89,7 @@ function show(told) {
   const to = told.time;
   const began = shown.events[0]?.time ?? to;
   const from = Math.min(Math.max(began, to - shown.range), to - MIN_S);
-  const contact = told.nodes.find((node) => node.id === told.node) ?? told.nodes.find(isUp);
-  useCluster(contact?.address ?? null, told.has_keys);
+  useCluster(contacts(told, false), told.has_keys);
 
   const { events, silentSince } = shown;
   const view = { events, from, to, silentSince, index: indexed(told) };
@@ -151,6 +160,7 @@ function showRemedies(told) {
     .map(({ problem, advice }) => [`${problem}. What to do: `, ...withCode(advice), "."]);
   if (all.length > MAX_REMEDIES) lines.push(withCode("Run `tiercluster doctor` to see the rest."));
   $("remedies").hidden = all.length === 0;
+  $("remedies").classList.toggle("planned", told.findings.every((one) => one.level === "note"));
   putAll($("remedies"), lines.map((parts) => h("p", {}, ...parts)));
 }
 

@@ -83,8 +83,9 @@ export class NodeRow {
 
 function about(node, ills, told, { events }) {
   if (node.state !== "UP") {
-    const since = events.findLast((event) => event.ref === node.id)?.time ?? told.time;
-    return `${node.state.toLowerCase()} for ${duration(told.time - since)}: ${node.reason}`;
+    const change = events.findLast((event) => event.ref === node.id && event.to === node.state);
+    const since = change ? ` for ${duration(told.time - change.time)}` : "";
+    return `${node.state.toLowerCase()}${since}: ${node.reason}`;
   }
   const prefix = `${node.id} `;
   const texts = ills.map(({ text }) => (text.startsWith(prefix) ? text.slice(prefix.length) : text));
@@ -188,13 +189,21 @@ class TierRow {
 
   /** One line below a tier that is not just up: why, and for how long. */
   explain(node, tier, told) {
-    const since = duration(told.time - this.spans.at(-1).from);
+    const began = this.troubleBegan(tier);
+    const since = began == null ? null : `for ${duration(told.time - began)}`;
     // The node's own row says that it is down, or silent.
     const is_told = this.now === "UNKNOWN" || (node.state !== "UP" && this.now === "DOWN");
     this.why.hidden = is_told || (this.now === "UP" && !tier.suspect && !tier.note);
     const detail = this.spans.at(-1).causes.at(-1)?.evidence.detail;
     const news = aside([tier]) ? [this.asked()] : [tier.reason, detail];
-    put(this.why, [`for ${since}`, ...news, tier.note].filter(Boolean).join(" · "));
+    put(this.why, [since, ...news, tier.note].filter(Boolean).join(" · "));
+  }
+
+  /** When the tier left service or began to fail; undefined if no event records that. */
+  troubleBegan(tier) {
+    const { from, causes } = this.spans.at(-1);
+    if (this.now !== "UP") return from;
+    return tier.suspect ? causes.findLast((event) => event.ref === this.ref)?.time : undefined;
   }
 
   /** The reason and author of the drain, if its event is still known. */

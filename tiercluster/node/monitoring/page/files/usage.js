@@ -45,14 +45,14 @@ function row(one, total, hasQuotas) {
     "tr",
     {},
     h("th", { scope: "row" }, one.label),
-    h("td", { class: "share wide" }, share),
+    h("td", { class: "share" }, share),
     h("td", {}, size(one.bytes)),
     ...(hasQuotas ? quotaCells(one.quota) : []),
     h("td", {}, count(one.entries)),
-    h("td", { class: "wide" }, size(one.largest_bytes || null)),
+    h("td", { class: "wide detail" }, size(one.largest_bytes || null)),
     h("td", { class: "wide" }, count(one.hits + one.misses)),
     h("td", {}, percent(one.hits, one.hits + one.misses)),
-    h("td", { class: "wide" }, hottest && hottest < 1 ? "< 1" : count(hottest || null)),
+    h("td", { class: "wide detail" }, hottest && hottest < 1 ? "< 1" : count(hottest || null)),
   );
 }
 
