@@ -134,6 +134,15 @@ RELEASE = [
         ),
     ),
     Stage("processes", ("",), workers=3),
+    Stage(
+        "browser",
+        (
+            "integration/monitoring/test_page.py",
+            "integration/monitoring/test_page_as_operator.py",
+            "integration/monitoring/test_page_figures.py",
+        ),
+        workers=1,  # a browser and three nodes keep two cores busy
+    ),
     Stage("worlds", ("simulation/",)),
     Stage("faults", (*EACH_FAULT_ONCE, *ON_A_FULL_CLUSTER)),
     Stage("corpus", ("compatibility/corpus/", "compatibility/editors/")),
@@ -191,8 +200,6 @@ WEEKLY = [
             "integration/deployment/test_deploy_files.py",
             "integration/docs/test_help_examples.py",
             "integration/monitoring/test_monitoring.py",
-            "integration/monitoring/test_page.py",
-            "integration/monitoring/test_page_as_operator.py",
         ),
         timeout_s=LONG_S,
         subject=(

@@ -18,7 +18,12 @@ from pathlib import Path
 from typing import Any, Self
 
 FOUND = shutil.which("chromium") or shutil.which("google-chrome")
+# A name for the loopback address that the browser takes for another machine. Over plain HTTP, its
+# pages are therefore not a secure context.
+OTHER_MACHINE = "dashboard.test"
 FLAGS = (
+    f"--host-resolver-rules=MAP {OTHER_MACHINE} 127.0.0.1",
+    "--no-proxy-server",
     "--headless",
     "--disable-gpu",
     "--disable-quic",

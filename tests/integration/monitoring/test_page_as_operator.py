@@ -8,8 +8,9 @@ import shlex
 import sqlite3
 import subprocess
 import sys
+import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -19,7 +20,7 @@ from urllib.request import urlopen
 import pytest
 
 from tests.chaos.fuzz.seeds import view
-from tests.harness.browser import FOUND, Browser
+from tests.harness.browser import FOUND, OTHER_MACHINE, Browser
 from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.process import environment
 from tests.integration.cli.staged import StagedCluster
@@ -130,16 +131,27 @@ def test_copied_commands_act_on_the_pages_cluster_whatever_the_shell_says(
     assert len(commands) == 7
 
     env = environment(TIERCLUSTER_CLUSTER=f"127.0.0.1:{cluster.ports['n1'].raft}")  # not a cluster
-    for command in commands:
+
+    def run(command: str) -> subprocess.CompletedProcess[str]:
         program = [sys.executable, "-m", *shlex.split(command)]
-        done = subprocess.run(program, env=env, capture_output=True, text=True, check=False)
+        return subprocess.run(program, env=env, capture_output=True, text=True, check=False)
+
+    for command in commands:
+        done = run(command)
         assert done.returncode == 0, (command, done.stderr)
 
-    # A page that is served without TLS to another machine has no `navigator.clipboard`.
-    browser.run("Object.defineProperty(navigator, 'clipboard', {value: undefined})")
-    browser.run("addEventListener('copy', () => (window.copied = String(getSelection())))")
-    click(browser, ".command button")
-    assert browser.wait_for("window.copied").strip() == commands[0]
+    # Once the page's node is dead, the commands and the advice turn to the other nodes.
+    cluster.kill("n1")
+    (advice,) = browser.wait_for(texts("#lost:not([hidden]) code"))
+    assert "What to do" in browser.run(texts("#lost"))[0]
+    commands = browser.run(texts(".command code"))
+    for command in (advice, *commands):
+        addresses = shlex.split(command)[-1].split(",")
+        assert sorted(addresses) == sorted(map(cluster.address, cluster.ids))
+        assert addresses[-1] == cluster.address("n1")
+
+    wait_until(lambda: "n1 is DOWN" in run(advice).stdout, "doctor reports the dead node")
+    assert "<lambda>" in run(commands[0]).stdout
 
 
 @pytest.mark.filterwarnings("ignore:.*cannot be cached")
@@ -179,11 +191,15 @@ def test_all_functions_count_and_an_uncached_one_says_why(
 
 @contextmanager
 def staged_page(
-    monkeypatch: pytest.MonkeyPatch, functions: list[dict[str, Any]], failures: int = 0
+    monkeypatch: pytest.MonkeyPatch,
+    functions: list[dict[str, Any]],
+    failures: int = 0,
+    prefix: str = "tiercluster-",
+    count: Callable[..., dict[str, Any]] | None = None,
 ) -> Iterator[str]:
     """Serve the page of nodes named as in Kubernetes. The last one's disk has failed so often."""
     staged = StagedCluster()
-    names = {member.id: f"tiercluster-{i}" for i, member in enumerate(staged.map.members)}
+    names = {member.id: f"{prefix}{i}" for i, member in enumerate(staged.map.members)}
     members = tuple(replace(member, id=names[member.id]) for member in staged.map.members)
     statuses = {name: staged.status(node) for node, name in names.items()}
     began = time.time() - 1000
@@ -191,22 +207,22 @@ def staged_page(
         Event(
             version=number + 1,
             time=began + number,
-            ref="tiercluster-2/cold",
+            ref=f"{prefix}2/cold",
             from_state="DOWN" if number % 2 else "UP",
             to_state="UP" if number % 2 else "DOWN",
-            by="tiercluster-2",
+            by=f"{prefix}2",
             reason=f"reason {number}",
             evidence=(),
         )
         for number in range(2 * failures)
     )
-    node = replace(view(), node="tiercluster-0", events=events)
+    node = replace(view(), node=f"{prefix}0", events=events)
     node = replace(node, map=replace(staged.map, members=members))
 
     monkeypatch.setattr(MemberReports, "collect", lambda *_: statuses)
     monkeypatch.setattr(MemberReports, "usages", lambda *_: {})
     monkeypatch.setattr(
-        MemberReports, "functions", lambda *_: {"functions": functions, "partial": False}
+        MemberReports, "functions", count or (lambda *_: {"functions": functions, "partial": False})
     )
     server = HttpServer("127.0.0.1:0", lambda: node)
     server.start()
@@ -218,7 +234,8 @@ def staged_page(
 
 def function_in(namespace: str) -> dict[str, Any]:
     figures = {"results": 3, "size_bytes": 5000, "earlier_bytes": 0, "hits": 7, "saved_s": 11.99}
-    return {"namespace": namespace, "label": "pipeline.load_trips", "uncached": "", **figures}
+    labels = {"label": "pipeline.load_trips", "namespace_label": namespace}
+    return {"namespace": namespace, "uncached": "", **labels, **figures}
 
 
 @pytest.mark.parametrize("width", [1280, 820, 390])
@@ -243,6 +260,63 @@ def test_long_names_fit(browser: Browser, monkeypatch: pytest.MonkeyPatch, width
 
         (axis,) = browser.run(boxes(".axis"))
         assert all(mark["right"] <= axis["right"] + 1 for mark in browser.run(boxes(".axis span")))
+
+
+def test_a_long_node_name_leaves_room_for_its_history_on_a_phone(
+    browser: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prefix = "ip-10-0-12-34.eu-west-1.compute.internal"
+    with staged_page(monkeypatch, [], failures=1, prefix=prefix) as page:
+        browser.open(page, width=390)
+        browser.wait_for(boxes(".track"))
+        click(browser, "[role=rowgroup]:last-child > div:last-child .name button")
+
+        one_line = 25  # pixels
+        changes_and_times = browser.run(
+            "[...document.querySelectorAll('.change, time')].map((one) => {"
+            "  const text = new Range(); text.selectNodeContents(one);"
+            "  return text.getBoundingClientRect().height })"
+        )
+        assert len(changes_and_times) == 8
+        assert max(changes_and_times) < one_line
+        assert not browser.run(IS_WIDER)
+
+
+def test_copy_fills_the_clipboard_although_the_page_is_not_a_secure_context(
+    browser: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with staged_page(monkeypatch, []) as page:
+        browser.open(page.replace("127.0.0.1", OTHER_MACHINE))
+        command, _ = browser.wait_for(texts("#usage-keys code"))
+        assert browser.run("[isSecureContext, 'clipboard' in navigator]") == [False, False]
+
+        click(browser, "#usage-keys button")
+        browser.wait_for(texts("#usage-keys button"), lambda labels: labels[0] == "Copied")
+
+        browser.run("document.body.appendChild(document.createElement('textarea')).focus()")
+        browser.call("Input.dispatchKeyEvent", type="keyDown", commands=["paste"])
+        assert browser.wait_for("document.querySelector('textarea').value") == command
+
+
+def test_the_page_says_that_it_is_counting_until_the_functions_are_there(
+    browser: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    may_end = threading.Event()
+
+    def count(*_: object) -> dict[str, Any]:
+        may_end.wait()
+        return {"functions": [function_in("") | {"saved_s": -0.04}], "partial": False}
+
+    with staged_page(monkeypatch, [], count=count) as page:
+        browser.open(page)
+        browser.wait_for(texts("#functions:not([hidden])"), lambda shown: "counted" in str(shown))
+        may_end.set()
+        figures, note = browser.wait_for(texts("#function-rows tr"))
+        assert figures.endswith("-40 ms")
+        assert note == "Caching has made this function slower"
+        assert browser.run(texts("#functions-title")) == [
+            "Caching has cost 40 ms more than it has saved"
+        ]
 
 
 def test_a_tiers_older_events_are_announced_and_its_card_stays_on_the_screen(
