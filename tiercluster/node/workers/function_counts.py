@@ -82,6 +82,7 @@ class FunctionCounts:
         with self._lock:
             self._ended_at = monotonic()
             self._rest_s = max(REST_S, self._ended_at - started_at)
+            changes: dict[str, Any]
             if counted is None:
                 changes = {"partial": True, "outdated": True}
             else:
