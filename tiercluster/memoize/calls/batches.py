@@ -55,7 +55,7 @@ from tiercluster.values.result_keys import variant_keys
 from . import claims, neighbours, rows
 from .batch_arguments import Batch, BatchParameters
 from .cached_calls import Batching, CachedCalls, Caching, why_uncached
-from .call_loader import INPUTS_CHANGED, TimedResult, reason_not_to_store, stopwatch_for_run
+from .call_loader import INPUTS_CHANGED, reason_not_to_store, stopwatch_for_run
 from .claims import MAX_BULK_KEYS, EarlyClaims
 from .explanations import Hit, list_inputs
 from .inheritance import current_inheritance
@@ -90,6 +90,18 @@ class _BatchKeys(NamedTuple):
 
     shared_call: Call
     item_calls: list[Call]
+
+
+class TimedResult(NamedTuple):
+    """What a function has returned, and how long it ran.
+
+    Attributes:
+        busy_s: The time that it would take on an idle machine; None if it mostly waited.
+    """
+
+    value: Any
+    cost_s: float
+    busy_s: float | None
 
 
 class _Lookup(NamedTuple):

@@ -84,7 +84,7 @@ from .inheritance import Inheritance, Source, SourceApi, current_inheritance
 from .key_steps import complete_key, repeat_earlier_imports, yield_to_event_loop
 from .outcomes import Outcome, ResultWithTtl, Status, read_with_ttl
 from .payoff import NOTICEABLE_CHECK_S
-from .variants import Choice, Variants
+from .variants import Variants
 
 if TYPE_CHECKING:
     from .computing import Computing
@@ -186,14 +186,7 @@ class CachedCalls:
         if caching.serializer is not None:
             api = api.with_serializer(caching.serializer)
 
-        self._set_up_options(api, caching)
-        self._set_up_keys(api, caching, caveats)
-        self._set_up_reading(api, caching)
-        self._set_up_earlier_keys()
-        self._set_up_payoff_monitor(caching)
-
-    def _set_up_options(self, api: Api, caching: Caching) -> None:
-        """Validate the options for expiry, locking and persistence, and apply their defaults."""
+        # Validate the options for expiry, locking and persistence, and apply their defaults.
         self._ttl_s = api.ttl_of(caching.ttl)
         self._stale_s = period("stale", caching.stale_s)
         self._stored_ttl_s = self._ttl_s  # ``stale=`` keeps a result for longer than its TTL
@@ -209,11 +202,10 @@ class CachedCalls:
         persist = checked_persist(caching.persist)
         self._persist = api.options.persist if persist is None else persist
 
-    def _set_up_keys(self, api: Api, caching: Caching, caveats: Caveats | None) -> None:
-        """Create the objects that derive the cache key of a call."""
-        self.tracking: Tracking = _inputs_to_track(api, self._function, caching)
+        # These derive the key of a call.
+        self.tracking: Tracking = _inputs_to_track(api, function, caching)
         self._keys: FunctionKeys = FunctionKeys(
-            self._function,
+            function,
             key=caching.key,
             tags=caching.tags,
             version=caching.version,
@@ -226,8 +218,7 @@ class CachedCalls:
         )
         self.caveats: Caveats = self._keys.caveats
 
-    def _set_up_reading(self, api: Api, caching: Caching) -> None:
-        """Create the objects that read results, and check that they are up to date."""
+        # These read results, and reject those that are outdated.
         api = api_for_results(api, self.caveats)
         self._trust = Trust(api, self._keys, self._stored_ttl_s)
         self._call_tags = CallTags.of_function(self._keys.prefix)
@@ -238,35 +229,28 @@ class CachedCalls:
             stale_s=self._stale_s,
             call_tags=self._call_tags,
             has_tags=bool(caching.tags),
-            function=innermost(self._function),
+            function=innermost(function),
         )
-        self._api: SourceApi = self._with_result_checks(api)
+        find_expired = None if self._ttl_s is None else self._trust.find_expired
+        self._api = SourceApi(api.with_trace_check(self._trust), self.source, find_expired)
         self._variants = Variants(self._api, self._keys)
         self._catalog = Catalog(self._api, self._keys.prefix)
         hidden_types = tuple(self.tracking.hash_by)
         self._log = CallLog(self._keys, hidden_types, has_previews=caching.previews)
 
-    def _with_result_checks(self, api: Api) -> SourceApi:
-        """Return an API that rejects outdated results."""
-        find_expired = None if self._ttl_s is None else self._trust.find_expired
-        return SourceApi(api.with_trace_check(self._trust), self.source, find_expired)
-
-    def _set_up_earlier_keys(self) -> None:
-        """Prepare to find the results from before a kept change, or a renaming of the project."""
+        # These find the results from before a kept change, or a renaming of the project.
         scheme = self._keys.scheme
         self._history = None
         if isinstance(scheme, DefaultKeys):
             self._history = FunctionHistory(
                 self._api, scheme, self._catalog, self._trust, self._hits
             )
-
         self._by_former_name: dict[Home, Self] = {}
 
-    def _set_up_payoff_monitor(self, caching: Caching) -> None:
-        """Create the objects that measure whether caching this function saves time."""
+        # These measure whether caching the function saves time.
         keep_reason = self._reason_to_keep_caching()
         options = (self._catalog.keys, keep_reason, caching.key is None, *self.tracking.hash_by)
-        self._payoff = payoff_for(innermost(self._function), options)
+        self._payoff = payoff_for(innermost(function), options)
         self._monitor = PayoffMonitor(
             self._api, self._keys, self._catalog, self._payoff, keep_reason
         )
@@ -616,18 +600,31 @@ class CachedCalls:
 
         The call has ``tried`` the keys of some kept changes already.
         """
-        # If the function imports modules in its body, its result's key includes their code.
-        call_with_imports = yield from self._find_key_with_lazy_imports(call)
-        if call_with_imports is not None:
-            record_files(call_with_imports.keyed_paths)
-            return (yield from self._get_or_compute(call_with_imports, started_at))
+        # If the function imports modules in its body, its result's key includes their code. The
+        # lookup of a later variant has that key already.
+        if call.variant == 0:
+            extended = yield from self._try_deriving_key(self._add_lazy_imports_to_key(call))
+            if extended is not None and extended.key != call.key:
+                record_files(extended.keyed_paths)
+                return (yield from self._get_or_compute(extended, started_at))
 
         # A call has several results (variants) if it was run with different files or random seeds.
-        # The read has claimed the key only if the call has no stored results at all.
+        # The read has claimed the key only if the call has no stored results at all. It has not
+        # even tried with a lock, or while the key may still change.
         if not claim.is_owned:
-            choice = yield from self._choose_variant(call, claim)
+            has_tried_to_claim = not (self._lock or call.modules_to_import)
+            if not has_tried_to_claim:
+                yield from self._variants.detect_variants([call])
+            was_claim_refused = has_tried_to_claim and not claim.has_failed
+            (choice,) = yield from self._variants.choose([call], force_search=was_claim_refused)
+
             if choice.cached is not None:
-                return (yield from self._use_stored_variant(call, choice, started_at))
+                # With ``stale=``, the result may be due for renewal, so read it again with its TTL.
+                if self._stale_s and choice.call.variant > call.variant:
+                    return (yield from self._get_or_compute(choice.call, started_at))
+                self._count_hit(choice.call, started_at)
+                self._api.lookups.count(is_hit=True)
+                return choice.cached.value
             call = choice.call  # This has the key under which a new result is to be stored.
 
             # If the stored result used another random seed, try the key that also covers our seed.
@@ -652,51 +649,6 @@ class CachedCalls:
         self._count_outcome(call, outcome, started_at)
         return outcome.value
 
-    def _use_stored_variant(
-        self, missed_call: Call, choice: Choice, started_at: float
-    ) -> Procedure[Any]:
-        """Return the usable result that a search of the call's variants has found, as a hit."""
-        assert choice.cached is not None
-
-        # With ``stale=``, the result may be due for renewal, so read it again with its TTL.
-        is_later_variant = choice.call.variant > missed_call.variant
-        if self._stale_s and is_later_variant:
-            return (yield from self._get_or_compute(choice.call, started_at))
-
-        self._count_hit(choice.call, started_at)
-        self._api.lookups.count(is_hit=True)
-        return choice.cached.value
-
-    def _find_key_with_lazy_imports(self, call: Call) -> Procedure[Call | None]:
-        """Return the call with a key that also covers the modules imported inside the function.
-
-        Return None if that would not change the key.
-        """
-        is_first_lookup = call.variant == 0
-        if not is_first_lookup:  # the first lookup of this call has done so already
-            return None
-
-        extended_call = yield from self._try_deriving_key(self._add_lazy_imports_to_key(call))
-        if extended_call is None or extended_call.key == call.key:
-            return None
-        return extended_call
-
-    def _choose_variant(self, call: Call, claim: Claim) -> Procedure[Choice]:
-        """After a miss, look among the call's other variants for one that is usable here.
-
-        If there is none, the returned `Choice` says under which key to store a new result.
-        """
-        # The read that missed has also tried to claim the key, except with a lock or while the
-        # key may still change. The store refuses that claim if the call has a variant.
-        has_tried_to_claim = not (self._lock or call.modules_to_import)
-        was_claim_refused = has_tried_to_claim and not claim.has_failed
-
-        if not has_tried_to_claim:
-            yield from self._variants.detect_variants([call])
-
-        (choice,) = yield from self._variants.choose([call], force_search=was_claim_refused)
-        return choice
-
     # --- statistics -------------------------------------------------------------------------------
 
     def _count_outcome(self, call: Call, outcome: Outcome, started_at: float) -> None:
@@ -705,6 +657,14 @@ class CachedCalls:
             self._count_hit(call, started_at)
         else:
             self._count_miss(call)
+
+    def _count_miss(self, call: Call) -> None:
+        """Subtract the time for deriving a missed key from the statistic of time saved.
+
+        This is done only if the previous key was slow, too. A quick key is not worth a report.
+        """
+        if self._payoff.was_last_check_slow:
+            self._hits.add(self._catalog.keys, call.version, call.check_s)
 
     def _count_hit(self, call: Call, started_at: float) -> None:
         self._count_hits(call, [call.key], overhead_s=monotonic() - started_at)
@@ -719,14 +679,6 @@ class CachedCalls:
         # `prune` must see that the present code is in use, even if it stores no results.
         if call.kept_key is not None:
             self._hits.add(self._catalog.keys, call.kept_key.present.version, overhead_s=0.0)
-
-    def _count_miss(self, call: Call) -> None:
-        """Subtract the time for deriving a missed key from the statistic of time saved.
-
-        This is done only if the previous key was slow, too. A quick key is not worth a report.
-        """
-        if self._payoff.was_last_check_slow:
-            self._hits.add(self._catalog.keys, call.version, call.check_s)
 
     # --- refreshing -------------------------------------------------------------------------------
 
@@ -1052,17 +1004,16 @@ class CachedCalls:
             return []
 
         has_new_keys = yield from self._history.read_after_miss(tried)
-        functions = [self] if has_new_keys or self._may_import_kept_code() else []
+        # Kept results may also depend on a module that this process has not loaded.
+        may_have_other_keys = has_new_keys or not all(
+            map(is_loaded, self._history.modules_of_kept_code())
+        )
+        functions = [self] if may_have_other_keys else []
         if not self._stale_s:  # a result under a former name would never be renewed
             functions += self._as_previously_named(
                 (yield from self._former_names.find_after_miss())
             )
         return functions
-
-    def _may_import_kept_code(self) -> bool:
-        """Return whether kept results may depend on a module that this process has not loaded."""
-        modules = self._history.modules_of_kept_code() if self._history else ()
-        return not all(map(is_loaded, modules))
 
     def _derive_and_read(
         self, missed: Call, started_at: float, *, is_own_call: bool

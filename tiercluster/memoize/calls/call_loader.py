@@ -26,7 +26,7 @@ from .key_steps import complete_key, repeat_earlier_imports
 from .outcomes import EXCLUDED, Outcome, Status
 from .payoff import NOTICEABLE_CHECK_S
 from .results import CacheFill, RunResults, Storable, StoreContext
-from .runs import Run, begin_run
+from .runs import begin_run
 from .single_flight import LockState
 
 if TYPE_CHECKING:
@@ -42,18 +42,6 @@ class Decorated(NamedTuple):
     caching: Caching
     context: StoreContext
     log: CallLog
-
-
-class TimedResult(NamedTuple):
-    """What a function has returned, and how long it ran.
-
-    Attributes:
-        busy_s: The time that it would take on an idle machine; None if it mostly waited.
-    """
-
-    value: Any
-    cost_s: float
-    busy_s: float | None
 
 
 class CallLoader:
@@ -119,19 +107,15 @@ class CallLoader:
     def compute_and_store(self, lock_state: LockState) -> Procedure[Outcome]:
         """Run the function, and try to cache its result."""
         # If the key has changed while we waited for another caller, the new key may have a result.
-        if lock_state.may_have_waited:
-            cached = yield from self._read_if_key_has_changed()
+        if lock_state.may_have_waited and (yield from self._update_key()):
+            cached = yield from self.read()
             if cached is not None:
                 return Outcome(cached.value, Status.ALREADY_CACHED)
 
         if self._is_miss:
             yield from self._decorated.log.miss(self.call, self._context.explainer)
 
-        return (yield from self._fill_cache(lock_state))
-
-    def _fill_cache(self, lock_state: LockState) -> Procedure[Outcome]:
-        """Have `CacheFill`, which handles batches, run and store this call as a batch of one."""
-
+        # `CacheFill` handles batches, and takes this call as a batch of one.
         def run_function(metadata_per_call: Sequence[Metadata | None]) -> Procedure[RunResults]:
             (metadata,) = metadata_per_call
             result = yield from self._run_function(lock_state, metadata)
@@ -152,12 +136,6 @@ class CallLoader:
         # Pass no lock, because a lock's holder may overwrite the entry, and so a newer result.
         return CacheFill(self._context, [self.call], LockState(), self._ttl_s).can_prepare()
 
-    def _read_if_key_has_changed(self) -> Procedure[Just | None]:
-        has_changed = yield from self._update_key()
-        if not has_changed:
-            return None
-        return (yield from self.read())
-
     def _update_key(self) -> Procedure[bool]:
         """Derive the key again after waiting for another caller, and return whether it has changed.
 
@@ -168,23 +146,19 @@ class CallLoader:
         if not can_key_change(old_call):
             return False
 
-        new_call = yield from self._derive_key_again(old_call)
-        if new_call is None or new_call.key == old_call.key:
+        try:
+            new_call = self._keys.scheme.call(old_call.args, old_call.kwargs)
+            new_call = yield from complete_key(self._keys, new_call)
+            new_call = yield from repeat_earlier_imports(self._keys, self._catalog, new_call)
+        except UncheckableInput, SerializationError:
+            return False
+
+        # Keep the key's last digit (its variant), so that only a changed input changes the key.
+        new_call = self._keys.scheme.in_variant(new_call, old_call.variant)
+        if new_call.key == old_call.key:
             return False
         self.call = new_call
         return True
-
-    def _derive_key_again(self, old_call: Call) -> Procedure[Call | None]:
-        """Return the call with the key for its current inputs; None if they cannot be hashed."""
-        try:
-            call = self._keys.scheme.call(old_call.args, old_call.kwargs)
-            call = yield from complete_key(self._keys, call)
-            call = yield from repeat_earlier_imports(self._keys, self._catalog, call)
-        except UncheckableInput, SerializationError:
-            return None
-
-        # Keep the key's last digit (its variant), so that only a changed input changes the key.
-        return self._keys.scheme.in_variant(call, old_call.variant)
 
     def _run_function(
         self, lock_state: LockState, metadata: Metadata | None
@@ -194,74 +168,49 @@ class CallLoader:
         If the result must not be stored, return an `Outcome` with the reason instead. ``metadata``
         is None if the cluster has failed before the run.
         """
-        # The inputs may have changed since the key was derived, as while waiting for a lock.
-        was_key_valid_at_start = self._is_key_still_valid(lock_state)
-        run = begin_run(self._keys, self._context.trust.libraries, self.call)
-        timed = yield from self._run_and_time(run, lock_state)
-
-        if metadata is None:
-            return Outcome(timed.value, Status.UNPREPARED)
-        if not was_key_valid_at_start:
-            return Outcome(timed.value, Status.NOT_STORED, INPUTS_CHANGED)
-        reason = reason_not_to_store(self._decorated, timed.value)
-        if reason is not None:
-            if reason != EXCLUDED:  # which the user has asked for
-                yield from self._context.explainer.catalog.record_uncached_call(reason)
-            return Outcome(timed.value, Status.NOT_STORED, reason)
-
-        return (yield from self._attach_used_inputs(run, timed, metadata))
-
-    def _attach_used_inputs(
-        self, run: Run, timed: TimedResult, metadata: Metadata
-    ) -> Procedure[Storable | Outcome]:
-        """Pair a result with the files and variables that its run used, for later hits to check.
-
-        If an input has changed during the run, or cannot be checked, return the reason instead.
-        """
-        try:
-            call_after_run = yield from self._check_inputs_after_run(run)
-            (trace,) = yield from run.build_traces(call_after_run, timed.value)
-        except TierclusterError as error:
-            reason = yield from self._context.report_refusal(error)
-            return Outcome(timed.value, Status.NOT_STORED, reason)
-
-        metadata = metadata._replace(cost_s=timed.cost_s, busy_s=timed.busy_s, trace=trace)
-        return Storable(timed.value, call_after_run, metadata)
-
-    def _run_and_time(self, run: Run, lock_state: LockState) -> Procedure[TimedResult]:
-        """Call the user's function, and measure how long it takes."""
+        # Another thread or task may have changed an argument since the key was derived. A default
+        # key is verified after the run anyway, so it needs this check only after a wait for another
+        # caller. An argument could be changed during that wait, and changed back during the run.
         call = self.call
+        needs_check = lock_state.may_have_waited or not has_default_key(call)
+        was_key_valid_at_start = not needs_check or self._keys.scheme.is_unchanged(call)
+
+        # Call the user's function, and measure how long it takes.
+        run = begin_run(self._keys, self._context.trust.libraries, call)
         function = partial(self._decorated.function, *call.args, **call.kwargs)
-
         stopwatch = stopwatch_for_run(hashing_s=call.check_s)
-
         started_at = monotonic()
         with lock_state.while_function_runs():
             value = yield from run.compute(Compute(function))
         elapsed_s = monotonic() - started_at
         busy_s = stopwatch.busy_s(elapsed_s)
-
         call.run_times = elapsed_s, busy_s  # `PayoffMonitor` reads them when the call has ended
-        return TimedResult(value, cost_s=elapsed_s, busy_s=busy_s)
 
-    def _is_key_still_valid(self, lock_state: LockState) -> bool:
-        """Return False if another thread or task has changed an argument since the key was derived.
+        if metadata is None:
+            return Outcome(value, Status.UNPREPARED)
+        if not was_key_valid_at_start:
+            return Outcome(value, Status.NOT_STORED, INPUTS_CHANGED)
+        reason = reason_not_to_store(self._decorated, value)
+        if reason is not None:
+            if reason != EXCLUDED:  # which the user has asked for
+                yield from self._catalog.record_uncached_call(reason)
+            return Outcome(value, Status.NOT_STORED, reason)
 
-        A default key is verified after the run anyway, so it needs this extra check only after a
-        wait for another caller. An argument could be changed during that wait, and changed back
-        during the run.
-        """
-        if has_default_key(self.call) and not lock_state.may_have_waited:
-            return True
-        return self._keys.scheme.is_unchanged(self.call)
-
-    def _check_inputs_after_run(self, run: Run) -> Procedure[Call]:
-        """Return the call with its final key, which covers any modules that the run imported."""
+        # Check that the key still describes the inputs, and extend it by any modules that the run
+        # has imported. Then list the other inputs, for later hits to check.
         try:
-            return (yield from run.check_inputs())
-        except ImportedLate as late:
-            yield from run.record_imports(self._catalog, [self.call], self._ttl_s)
-            return (yield from run.add_late_imports_to_key(late))
+            try:
+                call_after_run = yield from run.check_inputs()
+            except ImportedLate as late:
+                yield from run.record_imports(self._catalog, [call], self._ttl_s)
+                call_after_run = yield from run.add_late_imports_to_key(late)
+            (trace,) = yield from run.build_traces(call_after_run, value)
+        except TierclusterError as error:
+            reason = yield from self._context.report_refusal(error)
+            return Outcome(value, Status.NOT_STORED, reason)
+
+        metadata = metadata._replace(cost_s=elapsed_s, busy_s=busy_s, trace=trace)
+        return Storable(value, call_after_run, metadata)
 
 
 def stopwatch_for_run(hashing_s: float) -> Stopwatch:

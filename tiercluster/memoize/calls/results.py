@@ -22,7 +22,6 @@ from tiercluster.calls.circuit_breaker import OUTAGE_ERRORS
 from tiercluster.calls.error_policy import NOT_CACHED
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize import switches
-from tiercluster.memoize.catalog.records import Record
 from tiercluster.memoize.caveats import RUNS_UNCACHED, Caveat
 from tiercluster.memoize.inputs.input_checks import double_inputs
 from tiercluster.memoize.inputs.result_paths import contains_path
@@ -35,7 +34,6 @@ from tiercluster.memoize.pickles.result_codec import draft_of
 from tiercluster.operations.steps import Procedure
 from tiercluster.values.encodings import COSTLY_S
 from tiercluster.values.envelopes import Large, Metadata, Tokens
-from tiercluster.values.keys import Key
 from tiercluster.values.result_keys import ResultKey
 
 from . import claims, rows
@@ -102,18 +100,6 @@ class _RowTemplate(NamedTuple):
     header: bytes
     trace: bytes
     flags: int
-
-
-class _MovePlan(NamedTuple):
-    """The results that cannot stay under their normal keys, since another caller uses those.
-
-    Attributes:
-        to_move: The results, by the index of their call.
-        already_cached: The indexes for which the other caller's stored result is valid for us too.
-    """
-
-    to_move: dict[int, Storable]
-    already_cached: set[int]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -225,14 +211,12 @@ class CacheFill:
         ]
         if unstored_indexes:
             yield from claims.withdraw([self._claims[index] for index in unstored_indexes])
-            self._remember_why_not_stored(unstored_indexes, outcomes)
-        return outcomes
 
-    def _remember_why_not_stored(self, indexes: Sequence[int], outcomes: Sequence[Outcome]) -> None:
-        """Keep the reasons, so that `explain` can tell the user why these calls miss again."""
-        for index in indexes:
+        # Keep the reasons, so that `explain` can tell the user why these calls miss again.
+        for index in unstored_indexes:
             reason = outcomes[index].reason or SEE_THE_LOG
             self._context.explainer.remember_not_stored(self._calls[index], reason)
+        return outcomes
 
     def can_prepare(self) -> Procedure[bool]:
         """Return whether the keys can be claimed, and the tags read, now."""
@@ -243,23 +227,18 @@ class CacheFill:
     def _run(self, compute: Computation) -> Procedure[list[Outcome]]:
         """Claim the keys, run the function, and store its results. Return each call's outcome."""
         metadata = yield from self._prepare()
-        results = yield from self._compute(partial(self._compute_and_inherit, compute), metadata)
+
+        computation = self._compute_and_inherit(compute, metadata)
+        if self._backup_claims:  # Another caller is computing the same results.
+            backups = list(self._backup_claims.values())
+            computation = self._compute_with_backup_claims(computation)
+            computation = claims.withdraw_on_error(backups, computation)
+        results = yield from computation
 
         writes, outcomes = yield from self._encode_all(results)
         for positions in claims.group_into_requests([write.entry for write in writes]):
             outcomes |= yield from self._store([writes[each] for each in positions], results)
         return [outcomes[index] for index in range(len(results))]
-
-    def _compute(
-        self, compute: Computation, metadata: Sequence[Metadata | None]
-    ) -> Procedure[RunResults]:
-        """Run the function, with backup keys if another caller is computing the same results."""
-        if not self._backup_claims:
-            return compute(metadata)
-
-        backups = list(self._backup_claims.values())
-        computation = self._compute_with_backup_claims(compute(metadata))
-        return claims.withdraw_on_error(backups, computation)
 
     def _compute_and_inherit(
         self, compute: Computation, metadata: Sequence[Metadata | None]
@@ -269,8 +248,12 @@ class CacheFill:
         If ``report()`` calls a cached ``price()``, the report gets the tags of that price, and
         expires no later. So invalidating the price also invalidates the report.
         """
-        untracked = Exclusions(self._context.keys.scheme.input_checker, ignored_paths=())
-        inheritance = self._begin_inheritance(untracked)
+        # Nothing is inherited from a called function that the user has named in ``untracked=``.
+        scheme = self._context.keys.scheme
+        untracked = Exclusions(scheme.input_checker, ignored_paths=())
+        has_default_key = scheme.has_variants  # ``key=`` has no ``untracked=``
+        is_untracked = untracked.excludes_name if has_default_key else None
+        inheritance = Inheritance(self._context.source, is_untracked=is_untracked)
         results = yield from inheritance.run(compute(metadata))
 
         storable = [result for result in results if isinstance(result, Storable)]
@@ -280,39 +263,26 @@ class CacheFill:
         # A result has room for a limited number of tags, and its own come first.
         own_tag_count = max([len(result.metadata.tokens) for result in storable])
         inherited_tags = yield from inheritance.finish(own_tag_count)
-        failure = yield from self._check_inheritance(inheritance)  # for example, too many tags
-        self._limit_validity(inheritance, untracked)
+
+        # The results cannot be stored if they fail to inherit all, as with too many tags.
+        failure = None
+        if inheritance.hidden_inputs:
+            error = HasHiddenInputs(self._context.keys.name, inheritance.hidden_inputs)
+            reason = yield from self._context.report_refusal(error)
+            failure = Outcome(None, Status.NOT_STORED, reason)
+        elif not inheritance.is_complete:
+            failure = Outcome(None, Status.UNPREPARED)
+
+        # They must not outlive the results that they have used. If an entry of ``untracked=`` has
+        # applied, then removing that entry also causes a miss.
+        self._ttl_s = inheritance.limit_ttl(self._ttl_s)
+        self._extra_inputs += tuple(untracked.used_patterns_as_inputs())
 
         if failure is not None:
             return [_mark_as_not_stored(result, failure) for result in results]
         if inherited_tags:
             return [_with_inherited_tags(result, inherited_tags) for result in results]
         return results
-
-    def _begin_inheritance(self, untracked: Exclusions) -> Inheritance:
-        """Prepare to collect the tags and expiry of the cached results that the function uses.
-
-        Nothing is inherited from a called function that the user has named in ``untracked=``.
-        """
-        has_default_key = self._context.keys.scheme.has_variants  # ``key=`` has no ``untracked=``
-        is_untracked = untracked.excludes_name if has_default_key else None
-        return Inheritance(self._context.source, is_untracked=is_untracked)
-
-    def _limit_validity(self, inheritance: Inheritance, untracked: Exclusions) -> None:
-        """Keep our results from outliving the cached results that they were computed from.
-
-        If an entry of ``untracked=`` has applied, then removing that entry also causes a miss.
-        """
-        self._ttl_s = inheritance.limit_ttl(self._ttl_s)
-        self._extra_inputs += tuple(untracked.used_patterns_as_inputs())
-
-    def _check_inheritance(self, inheritance: Inheritance) -> Procedure[Outcome | None]:
-        """Return the outcome for all results of a run if they cannot inherit what they must."""
-        if inheritance.hidden_inputs:
-            error = HasHiddenInputs(self._context.keys.name, inheritance.hidden_inputs)
-            reason = yield from self._context.report_refusal(error)
-            return Outcome(None, Status.NOT_STORED, reason)
-        return None if inheritance.is_complete else Outcome(None, Status.UNPREPARED)
 
     # --- before the run ---------------------------------------------------------------------------
 
@@ -324,70 +294,36 @@ class CacheFill:
         Returns:
             The metadata to store with each call's result, or None where either step has failed.
         """
-        tags = self._tags_of_each_call()
-        claimed_indexes = yield from self._take_claims()
-        metadata_by_index = yield from self._read_metadata(claimed_indexes, tags)
-        return [metadata_by_index.get(index) for index in range(len(self._calls))]
-
-    def _tags_of_each_call(self) -> Sequence[Sequence[Key]]:
+        keys = self._context.keys
         if self._context.source.has_tags:
-            return [self._context.keys.tags(call.args, call.kwargs) for call in self._calls]
+            tags = [keys.tags(call.args, call.kwargs) for call in self._calls]
+        else:  # Without ``tags=``, the arguments make no difference.
+            tags = [keys.tags((), {})] * len(self._calls)
 
-        # Without ``tags=``, the arguments make no difference.
-        common_tags = self._context.keys.tags((), {})
-        return [common_tags] * len(self._calls)
+        holds_lock = self._lock_state.is_exclusive
+        yield from claims.take(self._api, self._claims, is_exclusive=holds_lock)
+        claimed_indexes = [index for index, claim in enumerate(self._claims) if claim.is_taken]
 
-    def _read_metadata(
-        self, indexes: list[int], tags: Sequence[Sequence[Key]]
-    ) -> Procedure[dict[int, Metadata]]:
-        """Return these calls' metadata by index, except where their tags could not be read."""
+        # Another caller that is computing the same call may read different files, and our result
+        # then needs a key of its own. But the holder of the lock owns the normal key, a refresh
+        # must replace the result under it, and a key from ``key=`` has no alternatives.
+        may_use_backup_keys = not holds_lock and self._is_miss and keys.scheme.has_variants
+        for index in claimed_indexes:
+            claim = self._claims[index]
+            if holds_lock or claim.is_owned:
+                # If our claim were evicted during the run, we could not store the result.
+                self._lock_state.keys_to_keep_alive.append(claim.encoded_key)
+            elif may_use_backup_keys and claim.is_contended:
+                self._backup_claims[index] = Claim(self._api, self._calls[index].key)
+
         metadata_by_index: dict[int, Metadata] = {}
-        for chunk in claims.in_chunks(indexes):
+        for chunk in claims.in_chunks(claimed_indexes):
             chunk_metadata = yield from self._lock_state.read_tag_tokens(
                 self._api, [tags[index] for index in chunk], self._context.base_metadata
             )
             if chunk_metadata is not None:
                 metadata_by_index.update(zip(chunk, chunk_metadata, strict=True))
-        return metadata_by_index
-
-    def _take_claims(self) -> Procedure[list[int]]:
-        """Reserve (claim) the calls' keys, and return the indexes of the calls where that worked.
-
-        To claim an empty key is to store a small entry there, which the result later replaces.
-        """
-        yield from claims.take(self._api, self._claims, is_exclusive=self._lock_state.is_exclusive)
-        claimed_indexes = [index for index, claim in enumerate(self._claims) if claim.is_taken]
-
-        self._keep_own_claims_alive(claimed_indexes)
-        if self._can_use_backup_keys():
-            self._add_backup_claims(claimed_indexes)
-        return claimed_indexes
-
-    def _keep_own_claims_alive(self, claimed_indexes: Sequence[int]) -> None:
-        """Keep our claims from being evicted during the run, or we could not store the results."""
-        holds_lock = self._lock_state.is_exclusive
-        for index in claimed_indexes:
-            claim = self._claims[index]
-            if holds_lock or claim.is_owned:
-                self._lock_state.keys_to_keep_alive.append(claim.encoded_key)
-
-    def _can_use_backup_keys(self) -> bool:
-        """Return whether a result may be stored under a second key if its normal key is taken."""
-        if self._lock_state.is_exclusive:
-            return False  # We hold the lock, so the normal key is ours.
-        if not self._is_miss:
-            return False  # A refresh must replace the result under the normal key.
-        return self._context.keys.scheme.has_variants  # A key from ``key=`` has no alternatives.
-
-    def _add_backup_claims(self, claimed_indexes: Sequence[int]) -> None:
-        """Prepare a second key for each call that another caller is computing at the same time.
-
-        That caller may read different files, and our result then needs a key of its own.
-        """
-        for index in claimed_indexes:
-            claim = self._claims[index]
-            if claim.is_contended and not claim.is_owned:
-                self._backup_claims[index] = Claim(self._api, self._calls[index].key)
+        return [metadata_by_index.get(index) for index in range(len(self._calls))]
 
     # --- keys that another caller has claimed -----------------------------------------------------
 
@@ -415,35 +351,35 @@ class CacheFill:
         file. Both results should be kept. So the caller that came second has reserved a backup key
         before its run, and now switches to that key where necessary.
         """
-        candidates = self._results_with_backup_key(results)
-        to_move, already_cached = yield from self._plan_moves(candidates)
+        to_move = {}
+        for index, backup in self._backup_claims.items():
+            candidate = results[index]
+            if backup.is_owned and isinstance(candidate, Storable):
+                to_move[index] = candidate
+
+        # Ask the cluster which results need their backup keys. If it cannot tell, all do.
+        already_cached = set[int]()
+        with suppress(TierclusterError):
+            to_move = yield from self._select_needing_backup(to_move)
+            calls = [result.call for result in to_move.values()]
+            choices = yield from self._context.variants.choose(calls, force_search=True)
+            indexed_choices = zip(to_move, choices, strict=True)
+            already_cached = {index for index, choice in indexed_choices if choice.cached}
 
         updated_results = list(results)
         for index, result in to_move.items():
             if index in already_cached:
                 # The other caller has stored a result that is valid for our files, so drop ours.
                 updated_results[index] = Outcome(result.value, Status.SUPERSEDED)
-            else:
-                updated_results[index] = self._switch_to_backup_claim(index, result)
+                continue
+
+            backup = self._backup_claims.pop(index)
+            self._claims[index] = backup
+            backup_key = ResultKey.parse(backup.encoded_key)
+            assert backup_key is not None
+            call = self._context.keys.scheme.in_variant(result.call, backup_key.variant)
+            updated_results[index] = result._replace(call=call)
         return updated_results
-
-    def _plan_moves(self, candidates: dict[int, Storable]) -> Procedure[_MovePlan]:
-        """Ask the cluster which results need their backup keys. If it cannot tell, all do."""
-        to_move = candidates
-        already_cached = set[int]()
-        with suppress(TierclusterError):
-            to_move = yield from self._select_needing_backup(candidates)
-            already_cached = yield from self._find_already_cached(to_move)
-        return _MovePlan(to_move, already_cached)
-
-    def _results_with_backup_key(self, results: RunResults) -> dict[int, Storable]:
-        """Return, by index, the storable results for which a backup key could be claimed."""
-        selected = {}
-        for index, backup in self._backup_claims.items():
-            result = results[index]
-            if backup.is_owned and isinstance(result, Storable):
-                selected[index] = result
-        return selected
 
     def _select_needing_backup(
         self, results: dict[int, Storable]
@@ -474,21 +410,6 @@ class CacheFill:
     def _has_recorded_inputs(self, result: Storable) -> bool:
         trace = unpack_trace(result.metadata.trace)
         return bool(self._extra_inputs or (trace is not None and trace.inputs))
-
-    def _find_already_cached(self, results: dict[int, Storable]) -> Procedure[set[int]]:
-        """Return the indexes of the calls for which another caller has stored a usable result."""
-        calls = [result.call for result in results.values()]
-        choices = yield from self._context.variants.choose(calls, force_search=True)
-        return {index for index, choice in zip(results, choices, strict=True) if choice.cached}
-
-    def _switch_to_backup_claim(self, index: int, result: Storable) -> Storable:
-        backup = self._backup_claims.pop(index)
-        self._claims[index] = backup
-
-        backup_key = ResultKey.parse(backup.encoded_key)
-        assert backup_key is not None
-        call = self._context.keys.scheme.in_variant(result.call, backup_key.variant)
-        return result._replace(call=call)
 
     # --- after the run ----------------------------------------------------------------------------
 
@@ -531,31 +452,19 @@ class CacheFill:
         try:
             if result.call.key != claim.key:
                 # The function has written one of its own input files, which has changed the key.
-                # The result can be stored only if the new key can be claimed, too.
-                call_with_new_key = yield from self._move_claim(claim, result.call)
-                if call_with_new_key is None:
+                # The result hits while that file stays as it is, if the new key can be claimed.
+                variants = self._context.variants
+                (choice,) = yield from variants.choose([result.call], force_search=self._is_miss)
+                holds_lock = self._lock_state.is_exclusive
+                has_moved = yield from claim.move_to(choice.call.key, is_exclusive=holds_lock)
+                if not has_moved:
                     return Outcome(result.value, Status.NOT_STORED)
-                result = result._replace(call=call_with_new_key)
+                result = result._replace(call=choice.call)
 
             return (yield from self._encode(index, result))
         except TierclusterError as error:
             reason = yield from self._context.report_refusal(error)
             return Outcome(result.value, Status.NOT_STORED, reason)
-
-    def _move_claim(self, claim: Claim, changed_call: Call) -> Procedure[Call | None]:
-        """Move a claim to the call's new key, after the function wrote files that the key covers.
-
-        The result then hits for as long as those files stay as the function has left them.
-
-        Returns:
-            The call with the variant chosen under the new key; None if the claim has failed.
-        """
-        (choice,) = yield from self._context.variants.choose(
-            [changed_call], force_search=self._is_miss
-        )
-        is_exclusive = self._lock_state.is_exclusive
-        has_moved = yield from claim.move_to(choice.call.key, is_exclusive=is_exclusive)
-        return choice.call if has_moved else None
 
     def _encode(self, index: int, result: Storable) -> Procedure[EncodedResult]:
         """Turn the result of the call at ``index`` into the entry that is to be stored."""
@@ -699,26 +608,21 @@ class CacheFill:
         record = None
         attachment = None
         if result.has_record:
-            record = self._build_record(result, size_bytes)
+            preview = ""
+            if self._context.has_previews:
+                preview = preview_arguments(result.call, self._context.hidden_types)
+            record = self._context.explainer.build_record(
+                result.call,
+                preview=preview,
+                size_bytes=size_bytes,
+                metadata=result.metadata,
+                ttl_s=self._ttl_s,
+                batch_size=result.batch_size,
+            )
             attachment = self._context.explainer.catalog.attachment_for(record)
 
         entry = Entry(self._claims[index], data, flags, attachment)
         return EncodedResult(index, entry, result.metadata, size_bytes, record)
-
-    def _build_record(self, result: Storable, size_bytes: int) -> Record:
-        """Build a result's record for the catalog."""
-        preview = ""
-        if self._context.has_previews:
-            preview = preview_arguments(result.call, self._context.hidden_types)
-
-        return self._context.explainer.build_record(
-            result.call,
-            preview=preview,
-            size_bytes=size_bytes,
-            metadata=result.metadata,
-            ttl_s=self._ttl_s,
-            batch_size=result.batch_size,
-        )
 
     def _store(
         self, writes: Sequence[EncodedResult], results: RunResults
