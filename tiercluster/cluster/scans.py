@@ -39,9 +39,10 @@ from tiercluster.operations.operations import PeekOp
 from tiercluster.operations.selectors import prefix_of
 from tiercluster.operations.stems import MAX_SKIPPED_STEMS
 from tiercluster.operations.steps import Pause, Procedure
-from tiercluster.tiermap.types import Member, MemberState, TierState
+from tiercluster.tiermap.types import Member, MemberState, Release, TierState
 
 POLL_S = 0.02
+_SCANS_REPLICAS_SINCE = Release(0, 3, 0)  # which added `Scan.with_replicas`
 _NO_SERVING_MEMBER = "no member is serving in the latest map"
 _END_CURSOR = SLOTS << POSITION_BITS
 
@@ -80,6 +81,8 @@ class SlotCursor:
         tier_map = router.tier_map
         if not all(map(_is_in_full_service, tier_map.present)):
             return None
+        if tier_map.copies > 1 and not tier_map.is_upgraded_to(_SCANS_REPLICAS_SINCE):
+            return None
 
         # Ask the nodes too, because a node stops using a failing tier before the map says so.
         for member in tier_map.present:
@@ -87,8 +90,6 @@ class SlotCursor:
             yield request
             status = decode_status(request.result)
             if not status.tiers or any(tier.is_tripped or tier.errors for tier in status.tiers):
-                return None
-            if tier_map.copies > 1 and not status.scans_replicas:
                 return None
         return tier_map.version
 

@@ -23,6 +23,7 @@ from tiercluster.embedded.database import Database
 from tiercluster.errors import Unavailable
 from tiercluster.operations.operations import DeleteOp
 from tiercluster.operations.steps import Procedure
+from tiercluster.tiermap import Member, Release
 
 GROUPS = [f"f:{{{number:04}}}" for number in range(scans.MIN_BULK_GROUPS)]
 KEYS = [f"{group}:{version}" for group in GROUPS for version in ("old", "new")]
@@ -120,7 +121,7 @@ def test_replicas_are_listed_too_or_else_nothing_is(
         assert {step.fields.with_replicas for step in steps if isinstance(step, ScanOp)} == {True}
 
         steps.clear()
-        report(monkeypatch, scans_replicas=False)  # as an older node does
+        monkeypatch.setattr(Member, "release", Release(0, 2, 0))
         assert delete(cache, steps.append) == ([], set())
         assert not any(isinstance(step, ScanOp) for step in steps)
 

@@ -988,7 +988,7 @@ class Scan(Fields):
         cursor: Where to continue. It means the same on all nodes: ``(slot << 24) + hash``.
         skipped_stems: The keys with these stems may be left out; see `operations/stems.py`.
         with_replicas: Also list the keys that only a replica still has, since the owner has evicted
-            them. Send this only to a node whose status has ``scans_replicas``.
+            them. Send this only once all nodes run 0.3.0 or later.
     """
 
     prefix: Prefix

@@ -105,8 +105,6 @@ class NodeStatus:
     counters: Mapping[str, int] = field(default_factory=dict)
     # Its settings.
     allows_faults: bool = False
-    # What it supports, and older releases do not.
-    scans_replicas: bool = False  # see `Scan.with_replicas`
 
     def tier(self, name: str) -> TierReport:
         """Return the report of the named tier; all zeros if there is none."""

@@ -240,7 +240,6 @@ def node_status(
         tiers=_tier_reports(stats, consensus.latched) if stats else (),
         counters=dict(stats.counters) if stats else {},
         allows_faults=settings.allow_faults,
-        scans_replicas=True,
     )
 
 
