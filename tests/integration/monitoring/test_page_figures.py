@@ -13,7 +13,7 @@ from urllib.request import urlopen
 import pytest
 
 from tests.harness.browser import FOUND, Browser
-from tests.harness.cluster import ClusterUnderTest
+from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.integration.monitoring.test_page_as_operator import IS_WIDER, boxes, page_of, texts
 from tiercluster.errors import Refused
 from tiercluster.memoize.catalog import records
@@ -66,6 +66,30 @@ def test_a_function_with_many_results_hides_no_other(
         (function["namespace"] or "(default)", f"{function['results']:,}") for function in listed
     )
     assert not browser.run(boxes("#functions-partial"))
+
+
+def test_the_page_does_not_count_its_own_reads(cluster: ClusterUnderTest, browser: Browser) -> None:
+    def totals() -> dict[str, str]:
+        return dict(line.split("\n") for line in browser.run(texts("#totals div")))
+
+    def lookups() -> int:
+        nodes = cluster.order("status", "--json").json["nodes"]
+        return sum(node["tiers"][0]["hits"] + node["tiers"][0]["misses"] for node in nodes)
+
+    with cluster.client() as client:
+        client.cached(lambda: 1)()
+    lookups_before = lookups()
+
+    browser.open(page_of(cluster))
+    browser.wait_for(texts("#function-rows tr"))
+    browser.wait_for(texts(".node .rate"), lambda rates: rates == ["0"] * 3)
+    assert cluster.order("functions").code == 0
+    assert lookups() == lookups_before
+    assert (totals()["lookups/s"], totals()["hits, last min"]) == ("0", "\N{EN DASH}")
+
+    with cluster.client() as client:
+        assert client.get_many([f"missing{number}" for number in range(20)]) == {}
+    wait_until(lambda: totals()["hits, last min"] == "0.0 %", "the misses are shown")
 
 
 class Model:

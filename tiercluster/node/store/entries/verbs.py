@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import compress
+from operator import itemgetter
 from typing import cast
 
 from tiercluster.cluster.protocol.codec import values_of
@@ -66,7 +67,7 @@ from tiercluster.operations.parts import Manifest, manifest_in
 from tiercluster.operations.selectors import prefix_of
 from tiercluster.values.encodings import ENCODING, ENVELOPE, PERSISTENT, RAW, TO_ENCODINGS
 from tiercluster.values.envelopes import encode_claim, head_of, is_claim, is_manifest
-from tiercluster.values.keys import UPLOADS, has_fallback_token, namespaced_key
+from tiercluster.values.keys import UPLOADS, has_fallback_token, is_internal, namespaced_key
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.result_keys import variant_keys
 
@@ -88,6 +89,7 @@ INT64 = range(-(2**63), 2**63)
 COUNTER_FLAGS = 0  # used by integers only (values/encodings.py)
 
 _new = tuple.__new__  # half the time of a named tuple's own constructor
+_SECOND_BYTE = itemgetter(1)
 _LEASES = namespaced_key(UPLOADS, b"")  # they are never persistent
 # Hot path: looking up a member of an enum is slow.
 _SET = int(Mode.SET)
@@ -230,7 +232,17 @@ class Verbs:
         else:
             sizes, flags, values = self.store.read_hot(args.keys, slots, now)
             misses = sizes.count(MISS)
-            self.hits[HOT] += key_count - misses
+
+            # Reads of the cache's own keys are not lookups; see `reads.py`.
+            # Hot path: such a key has 0 as its second byte, so most requests need no closer look.
+            if 0 in map(_SECOND_BYTE, args.keys):
+                reads = zip(args.keys, sizes, strict=True)
+                counted_sizes = [size for key, size in reads if not is_internal(key)]
+                counted_misses = counted_sizes.count(MISS)
+                self.hits[HOT] += len(counted_sizes) - counted_misses
+            else:
+                counted_misses = misses
+                self.hits[HOT] += key_count - misses
 
             # Hot path: test the encodings first, because every manifest has the encoding ENVELOPE.
             encodings = bytes(flags).translate(TO_ENCODINGS)
@@ -240,7 +252,7 @@ class Verbs:
             is_complete = not has_manifests and (not misses or self.store.is_all_in_hot)
             # Each miss has the size -1, so adding `misses` leaves the total size of the values.
             if is_complete and sum(sizes) + misses <= self._answer_bytes:
-                self.misses += misses
+                self.misses += counted_misses
                 self.read_counts.note(args.keys, sizes)
                 return OK, Values(tuple(sizes), encodings), b"".join(values)
 
@@ -336,12 +348,15 @@ class Verbs:
         The entry is not moved (promoted) if this node has already made ``max_promoted`` promotions.
         """
         retention = self.tiering.retention
+        is_counted = not is_internal(key)
         if not isinstance(outcome, Found):
-            self.misses += 1
+            if is_counted:
+                self.misses += 1
             retention.note_miss(key)
             return
 
-        self.hits[outcome.tier_index] += 1
+        if is_counted:
+            self.hits[outcome.tier_index] += 1
         if outcome.tier_index == COLD:
             self._cold_bytes += len(outcome.value)
         if outcome.tier_index >= COLD:  # from the disk or from a replica

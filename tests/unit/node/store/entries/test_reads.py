@@ -7,12 +7,12 @@ from random import Random
 
 import pytest
 
-from tests.unit.node.shard_world import ShardUnderTest, fill, key
+from tests.unit.node.shard_world import ShardUnderTest, fill, key, put
 from tiercluster.cluster.protocol.messages import LEFT_OUT, MISS, Get
 from tiercluster.cluster.protocol.usage import MAX_NAMESPACES, MAX_REPORTED_KEYS
 from tiercluster.node.store.entries import reads as module
 from tiercluster.node.store.entries.reads import MAX_SAMPLED, QUIET_S, WINDOW_S, HotKeys, ReadCounts
-from tiercluster.values.keys import Space, namespaced_key
+from tiercluster.values.keys import CATALOG, Space, namespaced_key
 
 
 def counts(reads: ReadCounts) -> dict[bytes | None, tuple[int, int]]:
@@ -48,6 +48,21 @@ def test_reads_of_tags_and_locks_are_no_lookups() -> None:
     reads, space = ReadCounts(), Space(b"web")
     reads.note((space.tags().encode_key("t"), space.locks().encode_key("r")), (8, MISS))
     assert (counts(reads), reads.hot_keys(0.0)) == ({None: (0, 0)}, ())
+
+
+@pytest.mark.parametrize("meta", [False, True])
+@pytest.mark.parametrize("other_entries", [0, 100])  # 100 reach all tiers
+def test_the_tiers_count_no_reads_of_internal_keys(meta: bool, other_entries: int) -> None:
+    world = ShardUnderTest(is_alone=True)
+    internal, absent = (namespaced_key(CATALOG, name) for name in (b"here", b"absent"))
+    lookalike = namespaced_key(b"", b"\0user")
+    for stored in (internal, lookalike):
+        world.send(put(stored), b"v")
+    fill(world, other_entries)
+
+    world.send(Get((internal, absent), meta))
+    world.send(Get((internal, lookalike, absent, key("absent")), meta))
+    assert (sum(world.shard.verbs.hits), world.shard.verbs.misses) == (1, 1)
 
 
 def test_no_count_falls_or_takes_anothers_reads_while_namespaces_come_and_go() -> None:
