@@ -12,6 +12,8 @@ from tiercluster.common.addresses import is_wildcard, split
 from tiercluster.common.units import check_tier_size
 from tiercluster.tiermap import (
     DEFAULT_REPLICAS,
+    MAX_ADDRESS_BYTES,
+    MAX_ID_BYTES,
     MAX_REPLICAS,
     ON_ETCD,
     Voters,
@@ -260,6 +262,18 @@ class NodeSettings:
             check_node_id(node)
         check_domain_name(self.host)
         check_domain_name(self.zone)
+
+        # These texts become part of the tier map, which limits their size.
+        for name, text, max_bytes in (
+            ("cluster_name", self.cluster, MAX_ID_BYTES),
+            ("the address of this node", self.address, MAX_ADDRESS_BYTES),
+        ):
+            try:
+                size_bytes = len(text.encode())
+            except UnicodeEncodeError:
+                raise ValueError(f"{name} must be valid UTF-8") from None
+            if size_bytes > max_bytes:
+                raise ValueError(f"{name} must be at most {max_bytes} bytes long, not {size_bytes}")
 
         if not 0 < self.max_unavailable <= 1:
             raise ValueError("max_unavailable must be above 0 and at most 1")

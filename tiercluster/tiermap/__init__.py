@@ -48,7 +48,9 @@ from .encoding import (
 from .types import (
     DEFAULT_REPLICAS,
     LOST,
+    MAX_ADDRESS_BYTES,
     MAX_EVENTS,
+    MAX_ID_BYTES,
     MAX_MEMBERS,
     MAX_NODE_ID_CHARS,
     MAX_OUTCOMES,
@@ -167,6 +169,8 @@ __all__ = [
     "MAX_MEMBERS",
     "MAX_NODE_ID_CHARS",
     "MAX_OUTCOMES",
+    "MAX_ADDRESS_BYTES",
+    "MAX_ID_BYTES",
     "MAX_QUOTAS",
     "MAX_REPLICAS",
     "MAX_STATE_BYTES",

@@ -104,6 +104,11 @@ def _spelled(value: Any) -> str:
             "host (FILE): this setting takes the name of the machine, not an address; "
             "pass '0.0.0.0' to",
         ),
+        pytest.param(
+            f'cluster_name = "{"é" * 99}"',
+            "cluster_name must be at most 128 bytes long, not 198",
+            id="long cluster name",
+        ),
         ("replicas = 4", "replicas must be from 1 to 3"),
         (f"peers = {[f'p{n}=h{n}:1' for n in range(7)]}", "at most 7 nodes can vote"),
         ("replicas = 1.5", "replicas (FILE): 1.5 is not a whole number"),
