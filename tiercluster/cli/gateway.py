@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import codecs
 import signal
 import socket
 from contextlib import suppress
@@ -13,6 +12,7 @@ import click
 
 from tiercluster import AsyncClient, async_local
 from tiercluster.common.addresses import is_loopback, join, resolve, split
+from tiercluster.common.setting_text import read_secret_file
 from tiercluster.gateway.server import MAX_CONNECTIONS, serving
 from tiercluster.platforms.processes import open_file_limit, raise_open_file_limit
 from tiercluster.platforms.socket_owners import is_from_own_user, why_users_look_alike
@@ -86,7 +86,10 @@ def gateway(
 
 
 def _read_password(file: Path) -> bytes:
-    lines = file.read_bytes().removeprefix(codecs.BOM_UTF8).strip().splitlines()
+    try:
+        lines = read_secret_file(file).encode().splitlines()
+    except ValueError as error:
+        raise Stop(Code.USAGE, str(error)) from None
     if len(lines) != 1:
         raise Stop(Code.USAGE, f"{file} must contain one line, the password")
     return lines[0]
