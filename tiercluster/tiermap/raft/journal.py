@@ -349,6 +349,9 @@ class Journal(JournalInterface):  # type: ignore[misc]
     def _write(self, data: bytes) -> None:
         """Write bytes at the end of the log file, using the reserved space if the disk is full."""
         self._raise_if_broken()
+        if not data:  # Every heartbeat of the leader is an append without entries.
+            return
+
         try:
             with_reserve(self._path.parent, lambda: write_all(self._fd, data, self._end))
         except OSError as error:

@@ -50,7 +50,7 @@ class Auditor(Job):
         if now < self._next_audit_at:
             return
         self._next_audit_at = now + PERIOD_S
-        if not self._view.map.is_replicating:
+        if not self._view.map.is_replicating or not self._store.hot_index.count:
             return
         for owner, entries in self._take_sample(now).items():
             self._audit(owner, entries, now)
