@@ -227,6 +227,10 @@ def measure(directory: Path) -> Iterator[tuple[str, Counts]]:
     credentials = directory / "keys"
     with Client(address, timeout=TIMEOUT_S, credentials=credentials) as client:
         client.set_many(dict.fromkeys(keys, VALUE))
+        # Calls cost more on a node with persistent entries, which cached functions soon write.
+        key_by_owner = {cluster.owner(key): key for key in map(str, range(BULK))}
+        for key in key_by_owner.values():
+            client.set(key, VALUE, persist=True)
         for _ in range(WARM_UP_CALLS):
             assert len(client.get_many(keys)) == BULK
             clock.calls += 1
@@ -234,7 +238,7 @@ def measure(directory: Path) -> Iterator[tuple[str, Counts]]:
         cached = client.cached(report)
         numbers = [n for n in range(30 * SHORT_RUNS) if cluster.owner(cached.key_for(n)) == "n1"]
         cached(known := numbers.pop())
-        # That call has made the first writes to the ledgers. Unless all nodes get a tick for those,
+        # That call may have written to the ledgers. Unless all nodes get a tick for those writes,
         # chance decides which of them take fewer instructions in each later turn.
         settled_at = clock.now + SETTLING_S
         wait_until(lambda: clock.now >= settled_at, "the nodes have had a few ticks")
