@@ -70,6 +70,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
+          fetch-depth: 0   # the upgrade tests run the previous release
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
