@@ -2,7 +2,7 @@
 links, dying processes, failing disks and wrong clocks.
 
 TIERCLUSTER_SEEDS=1:N plays each scenario with N seeds. `python -m tests.harness.lab.table FILE`
-makes the table of docs/internals/evidence.md from the figures.
+makes a table from the figures.
 """
 
 from __future__ import annotations

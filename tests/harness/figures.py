@@ -1,4 +1,4 @@
-"""Reports a scenario's measurements, which docs/internals/evidence.md quotes.
+"""Reports a scenario's measurements, as docs/internals/evidence.md describes.
 
 They are printed, and appended as a JSON line to the file named by TIERCLUSTER_FIGURES.
 """

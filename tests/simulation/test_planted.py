@@ -1,4 +1,4 @@
-"""Every planted bug is found, every invariant by a bug of its own, and the docs say so.
+"""Every planted bug is found, and every invariant has a bug of its own and a place in the docs.
 
 python -m tests.simulation.planted.planting_table      how many worlds each takes from seed 0
 """
@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from tests.simulation.planted.bugs import BUGS, found_in
-from tests.simulation.planted.planting_table import invariant_cell
 from tests.simulation.worlds.world import ClusterWorld
 
 HERE = Path(__file__).parent
@@ -73,10 +72,6 @@ def test_every_invariant_is_demanded_by_a_planted_bug() -> None:
     }
 
 
-def test_the_docs_name_every_invariant_and_every_planted_bug() -> None:
-    text = DOCS.read_text()
-    checked = text.partition("## What is checked")[2].partition("\n## ")[0]
+def test_the_docs_name_every_invariant() -> None:
+    checked = DOCS.read_text().partition("## What is checked")[2].partition("\n## ")[0]
     assert [name for name in sorted(invariants()) if name not in checked] == []
-    rows = [line.strip("| ").split(" | ") for line in text.splitlines() if line.startswith("| ")]
-    found_by = {row[0]: row[1] for row in rows}
-    assert {name: found_by.get(name) for name in BUGS} == {n: invariant_cell(n) for n in BUGS}

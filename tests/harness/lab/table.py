@@ -1,4 +1,4 @@
-"""The table of docs/internals/evidence.md, from the figures that the scenarios reported.
+"""Prints a table of the network faults, from the figures that the scenarios reported.
 
 python -m tests.harness.lab.table FIGURES
 """

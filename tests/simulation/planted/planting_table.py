@@ -1,4 +1,4 @@
-"""The documented table of planted bugs: what finds each, and in how many worlds.
+"""Prints a table of the planted bugs: what finds each, and in how many worlds.
 
 python -m tests.simulation.planted.planting_table [NAME ...]      all bugs: some 6 minutes
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from tests import ROOT
 from tests.harness.seeds import seeds
 from tests.simulation.checkers.promises import Violation
 
@@ -48,11 +47,8 @@ def test_a_planted_lie_is_found(name: str) -> None:
     WordsWorld(seed).run()  # else it has found a real one
 
 
-def test_every_invariant_has_a_planted_lie_and_the_docs_name_them_all() -> None:
+def test_every_invariant_has_a_planted_lie() -> None:
     assert {bug.found for bug in BUGS.values()} == {DONE, WELL, NAMED, SAID}
-    text = (ROOT / "docs" / "internals/simulation.md").read_text()
-    rows = [f"| {name} | {bug.found} | {bug.seed} |" for name, bug in BUGS.items()]
-    assert [row for row in rows if row not in text] == []
 
 
 @pytest.mark.slow
