@@ -60,9 +60,9 @@ def passed(directory: Path, env: dict[str, str], *arguments: str) -> int:
 @pytest.mark.parametrize(
     ("arguments", "count"),
     [
-        pytest.param(("-k", "not (failures or outage or RateTest)"), 5, id="shared node"),
-        pytest.param((), 8, id="all", marks=SLOW),
-        pytest.param(("-n", "2"), 8, id="xdist", marks=SLOW),
+        pytest.param(("-k", "not (failures or outage or RateTest)"), 3, id="shared node"),
+        pytest.param((), 6, id="all", marks=SLOW),
+        pytest.param(("-n", "2"), 6, id="xdist", marks=SLOW),
     ],
 )
 def test_the_examples_of_the_testing_page_pass(
