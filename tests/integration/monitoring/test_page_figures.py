@@ -165,7 +165,9 @@ def test_a_tier_that_stays_up_has_been_failing_only_since_its_failure(
 ) -> None:
     def fail(ref: str) -> None:
         assert cluster.order("fault", "inject", ref, "--kind", "eio").code == 0
-        failed = TierFailed(id=ref, by="n1", ref=TierRef.parse(ref), generation=1, reason="eio")
+        failed = TierFailed(
+            id=ref, by="n1", time=time.time(), ref=TierRef.parse(ref), generation=1, reason="eio"
+        )
         with cluster.admin() as admin, suppress(Refused):  # The second tier has to stay up.
             admin.propose(failed)
 
@@ -180,5 +182,5 @@ def test_a_tier_that_stays_up_has_been_failing_only_since_its_failure(
     why = browser.wait_for(texts(".why"), lambda lines: lines[8].startswith("for "))[8]
 
     seconds = re.match(r"for (?:under )?(\d+) s", why)
-    assert seconds is not None
+    assert seconds is not None, why
     assert int(seconds[1]) <= time.time() - failed_at + 1
