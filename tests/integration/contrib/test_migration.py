@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pickle
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -15,7 +16,7 @@ from tests.harness.pages import left_to
 from tests.harness.process import WAIT_TIMEOUT_S
 from tiercluster import Client, export_archive, import_archive
 from tiercluster.contrib.migration import sign_stored_values
-from tiercluster.contrib.settings import client_for_bytes
+from tiercluster.contrib.settings import client_for_bytes, connect
 from tiercluster.contrib.signing import AppendingCodec, SignedCodec
 from tiercluster.errors import SerializationError
 
@@ -37,20 +38,32 @@ Backend = Callable[..., Any]
 
 
 @pytest.fixture
+def closing() -> Iterator[ExitStack]:
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
 def url(nodes: str, namespace: str) -> str:
     return f"tier://{nodes}/{namespace}?timeout={WAIT_TIMEOUT_S}"
 
 
 @pytest.fixture
-def django(url: str) -> Backend:
+def django(url: str, closing: ExitStack) -> Backend:
     from django.conf import LazySettings, settings
 
     from tiercluster.contrib.django import TierclusterCache
 
+    def connect_until_the_end(arguments: dict[str, Any]) -> Client:
+        return closing.enter_context(connect(arguments))
+
     def make(*, signs: bool, **options: Any) -> Any:
         project = LazySettings()
         project.configure(SECRET_KEY=SECRET if signs else "")
-        with patch("tiercluster.contrib.django.settings", project):
+        with (
+            patch("tiercluster.contrib.django.settings", project),
+            patch("tiercluster.contrib.django.connect", connect_until_the_end),
+        ):
             return TierclusterCache(url, {"OPTIONS": options})
 
     if not settings.configured:
@@ -59,13 +72,15 @@ def django(url: str) -> Backend:
 
 
 @pytest.fixture
-def cachelib(url: str, tmp_path: Path) -> Backend:
+def cachelib(url: str, tmp_path: Path, closing: ExitStack) -> Backend:
     from tiercluster.contrib.cachelib import TierclusterCache
 
     def make(*, signs: bool) -> Any:
         # The test's node has no keys, so the directory gives nothing but its secret.
         with patch("tiercluster.client.cluster.load_client_keys", return_value=None):
-            return TierclusterCache(url=url, credentials=tmp_path if signs else "")
+            cache = TierclusterCache(url=url, credentials=tmp_path if signs else "")
+        closing.enter_context(cache.client)
+        return cache
 
     (tmp_path / "hmac_key").write_text(SECRET)
     return make
