@@ -24,25 +24,16 @@ from tests.harness.browser import FOUND, OTHER_MACHINE, Browser
 from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.process import environment
 from tests.integration.cli.staged import StagedCluster
+from tests.integration.monitoring.page_queries import IS_WIDER, boxes, page_of, texts
 from tiercluster.node.workers.http import HttpServer, MemberReports
 from tiercluster.tiermap import Event
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(FOUND is None, reason="needs Chromium")]
 
-IS_WIDER = "document.documentElement.scrollWidth > innerWidth"
 HIDE_TAB = """
 Object.defineProperty(document, "hidden", {get: () => true});
 document.dispatchEvent(new Event("visibilitychange"));
 """
-
-
-def texts(selector: str) -> str:
-    return f"[...document.querySelectorAll({selector!r})].map((one) => one.innerText)"
-
-
-def boxes(selector: str) -> str:
-    found = f"[...document.querySelectorAll({selector!r})]"
-    return f"{found}.map((one) => one.getBoundingClientRect().toJSON()).filter((box) => box.width)"
 
 
 def click(browser: Browser, selector: str, share: float = 0.5) -> None:
@@ -70,10 +61,6 @@ def cluster(tmp_path: Path) -> Iterator[ClusterUnderTest]:
         with started.client() as client:
             client.cached(lambda: 42)()
         yield started
-
-
-def page_of(cluster: ClusterUnderTest) -> str:
-    return f"http://127.0.0.1:{cluster.ports['n1'].http}/"
 
 
 def test_without_a_quorum_nothing_old_looks_current(

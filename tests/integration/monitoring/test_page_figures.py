@@ -14,7 +14,7 @@ import pytest
 
 from tests.harness.browser import FOUND, Browser
 from tests.harness.cluster import ClusterUnderTest, wait_until
-from tests.integration.monitoring.test_page_as_operator import IS_WIDER, boxes, page_of, texts
+from tests.integration.monitoring.page_queries import IS_WIDER, boxes, page_of, texts
 from tiercluster.errors import Refused
 from tiercluster.memoize.catalog import records
 from tiercluster.tiermap import TierFailed, TierRef
