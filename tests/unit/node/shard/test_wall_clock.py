@@ -30,6 +30,7 @@ PACKAGE = Path(tiercluster.__file__).parent
 WALL_CLOCK = {
     "gateway/arguments.py",  # for EXPIREAT
     "node/workers/control.py",
+    "node/workers/function_counts.py",  # the time of a count, for the dashboard
     "node/workers/http.py",
     "node/workers/shard.py",
     "node/workers/raft_learner.py",
