@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tiercluster.calls import api
-from tiercluster.cluster.large import download, transfer, upload
+from tiercluster.cluster.large import context, download, transfer, upload
 from tiercluster.cluster.large.transfer import PartOp
 from tiercluster.cluster.protocol.messages import (
     MovePart,
@@ -176,7 +176,7 @@ Make = Callable[..., Nodes]
 @pytest.fixture
 def make() -> Iterator[Make]:
     made: list[Nodes] = []
-    timed = api, transfer, upload, download
+    timed = api, context, transfer, upload, download
     clocks = [(module, "monotonic", lambda: made[-1].now) for module in timed]
     shorter = (upload, "LEASE_S", 2.0), (upload, "RENEW_S", 1.0), (collector, "READER_GRACE_S", 2.0)
     ids = upload, "os", SimpleNamespace(urandom=Random(0).randbytes)

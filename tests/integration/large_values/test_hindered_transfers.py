@@ -16,7 +16,7 @@ from tests.harness.cluster import ClusterUnderTest
 from tests.harness.samples import noise
 from tests.harness.stores import StoreUnderTest, cluster_only
 from tiercluster import Client
-from tiercluster.cluster.large import transfer, upload
+from tiercluster.cluster.large import context, transfer, upload
 from tiercluster.cluster.large.channels import Channel
 from tiercluster.cluster.session import event_loop
 
@@ -115,6 +115,7 @@ def test_a_ticket_does_not_wait_for_the_channels_of_other_async_calls(
     with (
         patch.object(event_loop, "MAX_FILE_THREADS", 1),
         patch.object(transfer, "SLICE_S", 2 * WAIT_S),
+        patch.object(context, "SLICE_S", 2 * WAIT_S),
         patch.object(upload._OutgoingPart, "send", slow_send),
     ):
         asyncio.run(main())

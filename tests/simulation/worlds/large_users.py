@@ -27,7 +27,7 @@ from tests.simulation.models.scripts import CALL_S, Scripts, Traced
 from tiercluster.calls import api, files, scans
 from tiercluster.calls import tags as tag_calls
 from tiercluster.cluster import cluster_store
-from tiercluster.cluster.large import download, transfer, upload
+from tiercluster.cluster.large import context, download, transfer, upload
 from tiercluster.cluster.protocol.messages import MovePart
 from tiercluster.errors import TierclusterError
 from tiercluster.node.peers.replication import peering
@@ -71,7 +71,10 @@ def scaled_down(loop: Loop) -> AbstractContextManager[None]:
     """Patch in small parts, short times, the world's clock, and ids drawn from the seed."""
     seeded = SimpleNamespace(urandom=loop.random.randbytes)
     patches = [
-        *((module, "monotonic", lambda: loop.now) for module in (api, transfer, upload, download)),
+        *(
+            (module, "monotonic", lambda: loop.now)
+            for module in (api, context, transfer, upload, download)
+        ),
         *((module, "os", seeded) for module in (tag_calls, upload)),
         (upload, "LEASE_S", 1.0),
         (upload, "RENEW_S", 0.3),
