@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from io import BufferedReader, FileIO
 
 VARIABLE_PREFIX = "TIERCLUSTER_"
 MAX_SETTINGS_BYTES = 2**20
@@ -45,7 +46,8 @@ def read_settings_file(
         ValueError: The file is unreadable, too long, or not UTF-8. The message does not quote it.
     """
     try:
-        with open(path, "rb", opener=opener) as file:
+        # A test may have mocked the built-in `open`.
+        with BufferedReader(FileIO(path, opener=opener)) as file:
             content = file.read(max_bytes + 1)
     except OSError as error:
         raise ValueError(f"cannot read {path}: {error.strerror}") from None
