@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import _thread
 import os
+import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from importlib import _bootstrap
 
 from tiercluster.platforms.portable import system
 
@@ -36,7 +38,30 @@ def fork_lock() -> threading.RLock:
     return _locks[0]
 
 
+def _abandon_imports_of_other_threads() -> None:
+    """In the child of a fork, forget the imports that a thread was doing for tiercluster.
+
+    We load code on first use, so this can happen:
+
+    1. A thread has its first miss, and locks the modules that it imports.
+    2. Another thread forks. The first thread does not exist in the child.
+    3. The child has a miss too, and would wait for those locks forever.
+    """
+    module_locks = vars(_bootstrap)["_module_locks"]
+    owners = {name: getattr(lock(), "owner", None) for name, lock in list(module_locks.items())}
+    lost_threads = {owner for name, owner in owners.items() if name.startswith("tiercluster.")}
+    lost_threads -= {None, threading.get_ident()}
+
+    for name, owner in owners.items():
+        if owner in lost_threads:
+            module_locks.pop(name, None)
+            spec = getattr(sys.modules.get(name), "__spec__", None)
+            if getattr(spec, "_initializing", False):
+                del sys.modules[name]
+
+
 system.register_at_fork(after_in_child=_renew)
+system.register_at_fork(after_in_child=_abandon_imports_of_other_threads)
 
 
 def start_helpers(work: Callable[[], None], count: int) -> None:

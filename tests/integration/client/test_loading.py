@@ -1,8 +1,11 @@
 """A process loads only the code that its calls need, and can load the rest at any time."""
 
+from unittest import mock
+
 import pytest
 
 from tests.harness.process import python_output
+from tiercluster.common.setting_text import read_settings_file
 
 MAX_MODULES = 295  # for one hit; a miss needs about 50 more
 # None of these, nor anything inside them, has a part in a hit.
@@ -72,7 +75,7 @@ print(has_marker("done"))
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize(
-    "mock",
+    "patch",
     [
         'mock.patch("queue.Queue")',
         'mock.patch("concurrent.futures.ThreadPoolExecutor")',
@@ -80,9 +83,9 @@ print(has_marker("done"))
         "mock.patch.dict(sys.modules)",
     ],
 )
-def test_the_code_for_misses_may_be_loaded_while_a_mock_is_in_place(mock, tmp_path):
+def test_the_code_for_misses_may_be_loaded_while_a_mock_is_in_place(patch, tmp_path):
     script = tmp_path / "job.py"
-    script.write_text(FIRST_MISS_UNDER_MOCK.format(mock=mock))
+    script.write_text(FIRST_MISS_UNDER_MOCK.format(mock=patch))
 
     output = python_output(str(script), str(tmp_path), TIERCLUSTER_CACHED="strict").split()
 
@@ -112,3 +115,45 @@ def test_a_hit_does_not_search_for_mocks_because_a_library_has_imported_pytest(t
     assert "computed" in python_output(str(script), str(tmp_path / "cache"))
 
     assert python_output(str(script), str(tmp_path / "cache")) == "0\n"
+
+
+FORK_DURING_FIRST_MISS = """
+import os, signal, sys, threading, tiercluster
+
+@tiercluster.local(sys.argv[1]).cached
+def double(x):
+    return 2 * x
+
+parent, is_importing, has_forked = os.getpid(), threading.Event(), threading.Event()
+
+def stall(event, arguments):
+    if event == "import" and arguments[0].endswith(".recording") and os.getpid() == parent:
+        is_importing.set()
+        has_forked.wait()
+
+sys.addaudithook(stall)
+thread = threading.Thread(target=double, args=(1,))
+thread.start()
+assert is_importing.wait(30)
+if not (child := os.fork()):
+    signal.alarm(30)
+    print(double(2), double.explain(2).reason, flush=True)
+    os._exit(0)
+has_forked.set()
+thread.join()
+print(os.waitpid(child, 0)[1])
+"""
+
+
+@pytest.mark.linux
+def test_a_child_that_is_forked_during_the_first_miss_can_miss_too(tmp_path):
+    script = tmp_path / "job.py"
+    script.write_text(FORK_DURING_FIRST_MISS)
+
+    assert python_output(str(script), str(tmp_path / "cache")).split() == ["4", "hit", "0"]
+
+
+def test_the_project_file_is_read_although_open_is_mocked(tmp_path):
+    (tmp_path / "pyproject.toml").write_text('[project]\nname = "shop"\n')
+    with mock.patch("builtins.open", mock.mock_open(read_data="x")):
+        assert "shop" in read_settings_file(tmp_path / "pyproject.toml")
