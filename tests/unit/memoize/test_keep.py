@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 import time
 from pathlib import Path
 from random import Random
@@ -86,8 +87,14 @@ WITH_LIBRARY = """
 """
 
 
+def start_process(project: Project, *files: Any, **blanks: Any) -> Any:
+    """Load new code. A late report of earlier hits would make their revision seem the latest."""
+    end_process(sys.modules["caches"].cache)
+    return project.load(*files, **blanks)
+
+
 def at(project: Project, revision: int, options: str = "") -> Any:
-    return project.load(APP, revision=revision, options=options)
+    return start_process(project, APP, revision=revision, options=options)
 
 
 def with_library(project: Project, revision: int, library: int, data: str = "a") -> Any:
@@ -96,7 +103,7 @@ def with_library(project: Project, revision: int, library: int, data: str = "a")
         f"scoring-{library}.dist-info/RECORD": "scoring.py,,\n",
         "data.txt": data,
     }
-    return project.load(WITH_LIBRARY, files, revision=revision)
+    return start_process(project, WITH_LIBRARY, files, revision=revision)
 
 
 def delete_entry(cache: Client, function: Any, name: str) -> None:
@@ -158,9 +165,9 @@ def test_an_edit_of_names_or_defaults_can_be_kept(
     project: Project, before: str, after: str
 ) -> None:
     others = {"extra.py": "N = 1"}
-    project.load(DEFINING, others, definition=before).f(1)
-    keep(project.load(DEFINING, others, definition=after).f)
-    assert project.load(DEFINING, others, definition=after).f(1) == (1, "old")
+    start_process(project, DEFINING, others, definition=before).f(1)
+    keep(start_process(project, DEFINING, others, definition=after).f)
+    assert start_process(project, DEFINING, others, definition=after).f(1) == (1, "old")
 
 
 def test_kept_rows_that_depend_on_their_batch_are_used_only_with_it(project: Project) -> None:
@@ -171,8 +178,8 @@ def test_kept_rows_that_depend_on_their_batch_are_used_only_with_it(project: Pro
         def pad(sizes):
             return [[$revision] * size + [0] * (max(sizes) - size) for size in sizes if len(sizes)]
     """
-    project.load(program, revision=1).pad([1, 2])
-    app = project.load(program, revision=2)
+    start_process(project, program, revision=1).pad([1, 2])
+    app = start_process(project, program, revision=2)
     keep(app.pad)
     assert (app.pad([1, 2]), app.pad([1])) == ([[1, 0], [1, 1]], [[2]])
 
@@ -191,14 +198,17 @@ def test_a_function_with_a_pool_is_kept_across_an_edit_of_its_file(project: Proj
                 return pool.submit(jobs.work).result()
     """
     others = {"jobs.py": "def work(): return $revision"}
-    assert project.load(program, others, revision=1).f() == 1
-    keep(project.load(program, others, revision=2).f)
-    assert project.load(program, others, revision=2).f() == 1
+    assert start_process(project, program, others, revision=1).f() == 1
+    keep(start_process(project, program, others, revision=2).f)
+    assert start_process(project, program, others, revision=2).f() == 1
 
 
 def test_an_argument_that_equals_a_new_default_stays_tracked(project: Project) -> None:
-    assert project.load(DEFINING, definition="def f(mode='a'): return mode").f(mode="a") == "a"
-    app = project.load(DEFINING, definition="def f(mode='b'): return mode")
+    assert (
+        start_process(project, DEFINING, definition="def f(mode='a'): return mode").f(mode="a")
+        == "a"
+    )
+    app = start_process(project, DEFINING, definition="def f(mode='b'): return mode")
     keep(app.f)
     assert app.f(mode="b") == "b"
 
@@ -227,7 +237,7 @@ def test_a_value_that_is_set_at_run_time_is_no_part_of_a_change(
 ) -> None:
     def load(revision: int, default: int = 1, rate: int | None = None) -> Any:
         others = {"config.py": f"DEFAULT = {default}\nCONFIG = {{'rate': DEFAULT}}"}
-        app = project.load(SETTINGS, others, name="CONFIG", revision=revision)
+        app = start_process(project, SETTINGS, others, name="CONFIG", revision=revision)
         if rate is not None:
             app.CONFIG["rate"] = rate
         return eval(name, vars(app))  # noqa: S307
@@ -246,7 +256,7 @@ def test_a_value_that_is_set_at_run_time_is_no_part_of_a_change(
 def test_an_edit_of_a_constant_in_another_module_can_be_kept(project: Project) -> None:
     def load(default: int) -> Any:
         others = {"config.py": f"DEFAULT = {default}\nCONFIG = {{'rate': DEFAULT}}"}
-        return project.load(SETTINGS, others, name="CONFIG", revision=1).f
+        return start_process(project, SETTINGS, others, name="CONFIG", revision=1).f
 
     load(1)()
     keep(load(2))
@@ -284,7 +294,7 @@ def test_a_pickle_of_an_upgraded_library_cannot_be_kept(project: Project, tmp_pa
             "scoring.py": "class Model: pass",
             f"scoring-{version}.dist-info/RECORD": "scoring.py,,\n",
         }
-        app = project.load("import scoring\ndef fit(): return scoring.Model()", files)
+        app = start_process(project, "import scoring\ndef fit(): return scoring.Model()", files)
         return cache.cached(app.fit)
 
     with local(tmp_path / "cache") as cache:
@@ -519,8 +529,8 @@ def test_a_newer_branch_does_not_outdate_the_main_one(project: Project) -> None:
 
 def test_a_lambda_in_the_arguments_cannot_be_judged(project: Project) -> None:
     definition = "def f(step): return step()\ndef job(): return f(lambda: 1)"
-    project.load(DEFINING, definition=definition).job()
-    (verdict,) = verdicts(project.load(DEFINING, definition=definition).f)
+    start_process(project, DEFINING, definition=definition).job()
+    (verdict,) = verdicts(start_process(project, DEFINING, definition=definition).f)
     assert "<lambda>" in verdict.reason
 
 
@@ -538,11 +548,11 @@ def test_a_costly_change_is_announced_once_and_before_the_run(
 ) -> None:
     definition = "def f(x): logging.error('running'); return $revision\nimport logging"
     for x in range(3):
-        project.load(DEFINING, definition=definition, revision=1).f(x)
+        start_process(project, DEFINING, definition=definition, revision=1).f(x)
     caplog.clear()
 
     for x in range(2):
-        project.load(DEFINING, definition=definition, revision=2).f(x)
+        start_process(project, DEFINING, definition=definition, revision=2).f(x)
     warning, *runs = caplog.messages
     assert runs == ["running", "running"]
     assert "change to the function app.f. That sets aside 3 results" in warning
@@ -559,12 +569,12 @@ def test_a_cheap_change_is_not_announced(project: Project, caplog: Log) -> None:
 def test_an_edited_global_is_announced_but_a_sweep_is_not(project: Project, caplog: Log) -> None:
     definition = "def f(): return RATE\nRATE = $rate"
     for rate in (0, 1):
-        project.load(DEFINING, definition=definition, rate=rate).f()
+        start_process(project, DEFINING, definition=definition, rate=rate).f()
     (warning,) = caplog.messages
     assert "global app.RATE" in warning
 
     for rates in ([2, 3, 4], [5, 6]):
-        app = project.load(DEFINING, definition=definition, rate=1)
+        app = start_process(project, DEFINING, definition=definition, rate=1)
         for app.RATE in rates:
             app.f()
     assert [text for text in caplog.messages if "does not use" in text] == [warning]
