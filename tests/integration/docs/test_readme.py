@@ -108,3 +108,9 @@ def test_the_figures_in_the_readme_are_those_of_the_benchmarks() -> None:
 
     gigabit_table = benchmarks.partition("| 1 Gbit/s, ms |")[2].partition("\n\n")[0]
     assert f"| {small_times[1]} | {small_times[2]} |" in gigabit_table.partition("Short text")[2]
+
+    for job in ("Its rerun", "After one stage is edited", "The whole day"):
+        quoted = re.search(rf"\| {job} \| ([\d.]+) \| ([\d.]+) \|", readme)
+        measured = re.findall(rf"\| \**{job}\** \|.*?\| ([\d.]+) \(", benchmarks)
+        assert quoted
+        assert list(quoted.groups()) == measured
