@@ -23,7 +23,7 @@ from tiercluster.embedded.database import Database
 from tiercluster.errors import Unavailable
 from tiercluster.operations.operations import DeleteOp
 from tiercluster.operations.steps import Procedure
-from tiercluster.tiermap import Member, Release
+from tiercluster.tiermap import THIS_RELEASE, Member, Release
 
 GROUPS = [f"f:{{{number:04}}}" for number in range(scans.MIN_BULK_GROUPS)]
 KEYS = [f"{group}:{version}" for group in GROUPS for version in ("old", "new")]
@@ -31,7 +31,9 @@ OTHER_KEYS = ["f:{9999}:new", "f:{0001x}:new", "g:{0001}:new"]
 
 
 @pytest.fixture
-def cache(store: StoreUnderTest) -> Iterator[Client]:
+def cache(store: StoreUnderTest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+    # The nodes that run inside the tests' process name no release, and so would count as old.
+    monkeypatch.setattr(Member, "release", THIS_RELEASE)
     with store.client() as cache:
         cache.set_many(dict.fromkeys(KEYS + OTHER_KEYS, 1))
         yield cache
