@@ -7,6 +7,7 @@ import os
 import sys
 import tempfile
 import uuid
+from importlib import import_module
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -41,6 +42,15 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 def pytest_collection_finish() -> None:
+    # The client loads these on first use. If that happened in a test that has changed a constant,
+    # such as the number of slots, they would keep its value for all later tests.
+    for module in (
+        *("calls.files", "calls.scans", "client.files", "embedded.transfers"),
+        *("cluster.scans", "cluster.large.storing", "cluster.protocol.node_status"),
+        *("memoize.calls.batches", "memoize.calls.changes", "memoize.calls.computing"),
+    ):
+        import_module(f"tiercluster.{module}")
+
     gc.freeze()  # so that the collector does not scan thousands of tests repeatedly
 
 
