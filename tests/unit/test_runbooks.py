@@ -14,6 +14,9 @@ VOTERS = "chaos/test_voter_runbooks.py"
 # In these three files, a runbook's tests stand below a comment with its heading.
 SECTION = re.compile(r"^# --- (.+?) -+\n(?:(?!# --- ).*\n)*?def test_", re.MULTILINE)
 ELSEWHERE = {
+    "Back up and restore": [
+        "integration/archives/test_backups.py::test_a_second_user_gets_a_model_before_and_after"
+    ],
     "Credentials and certificates": [
         "integration/cluster/test_new_node.py::test_a_new_key_is_asked_for_on_both_sides",
         "chaos/test_rotation.py::test_all_keys_are_rotated",
