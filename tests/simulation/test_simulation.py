@@ -69,6 +69,11 @@ def test_a_value_that_arrives_before_the_ledger_has_loaded_survives_a_full_log()
     run(840045)
 
 
+@pytest.mark.slow
+def test_a_node_that_skips_a_map_while_it_returns_keeps_its_last_copies() -> None:
+    run(950273)
+
+
 def run_kind(kind: str, seed: int) -> None:
     try:
         ClusterWorld(seed, plan=KINDS[kind][0](plan_of(seed))).run()

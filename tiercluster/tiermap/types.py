@@ -1279,6 +1279,9 @@ class TierMap:
         If so, the node missed no acknowledged write. The caller must also check
         `Member.emptied_version`.
         """
+        if 0 < self.holders_version <= earlier.version and not self.is_stopped:
+            return True  # No slot has moved at all, so this holds for a backfilling member too.
+
         member_then = earlier.member(node)
         member_now = self.member(node)
         if member_then is None or member_now is None or not member_then.serves:

@@ -173,6 +173,22 @@ def test_skipped_maps_hide_replicated_entries() -> None:
     assert hidden(replica_state, copies, epoch) == set(copies)
 
 
+@pytest.mark.parametrize(("holders_version", "is_hidden"), [(1, False), (2, True)])
+def test_skipped_maps_hide_what_a_returning_node_has_only_if_they_moved_slots(
+    holders_version: int, is_hidden: bool
+) -> None:
+    """While it is filled, the node may already have restored the last copies of some values."""
+    members = N1, N2, replace(N3, backfilling=True), N4
+    replica_state = state_after(replace(map_of(1, *members), holders_version=1))
+    copies = [slot for slot in range(SLOTS) if keeps(replica_state, slot)]
+    epoch = replica_state.epoch
+
+    replica_state.use_map(replace(map_of(3, *members), holders_version=holders_version))
+
+    assert copies
+    assert hidden(replica_state, copies, epoch) == (set(copies) if is_hidden else set())
+
+
 def test_skipped_maps_do_not_hide_an_owners_entries() -> None:
     """No other node can have served before this one confirmed the map that allows it."""
     replica_state = state_after(map_of(1, *ALL))
