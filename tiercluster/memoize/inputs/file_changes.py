@@ -182,14 +182,12 @@ class FileChanges:
         """
         has_write_mode = "w" in self._strings.code_strings  # as in ``h5py.File(path, "w")``
         has_started_program = bool(self._watch.command_words)
-        return has_started_program or has_write_mode or self._mentions_native_writer()
+        if has_started_program or has_write_mode:
+            return True
 
-    def _mentions_native_writer(self) -> bool:
-        """Return whether the code has a name such as ``to_parquet``, or SQL that writes a file."""
-        sql_commands = [_sql_command_of(text) for text in self._strings.code_strings]
-        writer_pattern = _NATIVE_WRITER()
-        words = [*self._strings.identifiers, *sql_commands]
-        return any(writer_pattern.fullmatch(word) for word in words)
+        # Look for a name such as ``to_parquet``, or for SQL that writes a file.
+        sql_commands = map(_sql_command_of, self._strings.code_strings)
+        return any(map(_NATIVE_WRITER().fullmatch, (*self._strings.identifiers, *sql_commands)))
 
     @cached_property
     def _library_output_directories(self) -> set[str]:

@@ -119,18 +119,6 @@ def _file_input(name: str, group: Listing | None, avoid_hashing: bool) -> FileIn
     return FileInput(name, kind, group=group)
 
 
-def _are_too_large_to_hash(names: Iterable[str]) -> bool:
-    statuses = [files.status_of(name) for name in names]
-    total_bytes = sum(status.st_size for status in statuses if status)
-    return total_bytes > MAX_HASHED_BYTES
-
-
-def _existing_paths_in(value: Any) -> list[str]:
-    """Return the strings in a value that name existing local files or folders."""
-    names = file_names_in(strings_in(value))
-    return [name for name in names if not is_remote(name) and os_path.exists(name)]
-
-
 class FileRules:
     """Finds the files, folders and listings that one finished run depends on.
 
@@ -171,22 +159,65 @@ class FileRules:
         self.too_large: set[str] = set()  # the folders that have too many files to check
 
     def apply(self, result: Any) -> None:
-        """Fill in the attributes. ``result`` is what the function returned."""
+        """Fill in the attributes by the four rules. ``result`` is what the function returned."""
         self._passed_paths = PassedPaths(self._watch, self._strings, result)
-        self._add_opened_files()
+
+        # The data files that Python opened for reading.
+        for path, read in self.changes.read.items():
+            if self._may_be_input(path) and self._is_input_data(path, read):
+                self._add_opened_file(path, read)
+
         self._add_named_files()
-        self._add_listed_files()
-        self._add_written_files(result)
-        self._add_new_downloads()
-        self._add_examined_files()
+
+        # The folders that the function listed, and their files.
+        for listing, seen in self._seen_listings.items():
+            if self._is_listing_an_input(listing, seen):
+                self._add_listing(listing, seen.names)
+
+        # The files that it wrote. A hit would not write them again, so deleting one causes a miss.
+        if self.changes.written or self.changes.may_write_natively:
+            self._add_written_files(result)
+
+        # The files that a library has fetched during the run, and then loaded.
+        for path in sorted(self._watch.reread):
+            write = self.changes.written.get(path)
+            if write is None or write.caller is Caller.USER or not self._may_be_input(path):
+                continue
+            if self._is_software(path) and _is_download(path):
+                download = FileInput(path, Kind.OUTPUT, other_valid_states=(ABSENT,))
+                self.files.setdefault(path, download)
+
+        # The data files that were passed to `os.stat`, as is usual before a native read.
+        examined = sorted(self._watch.examined)
+        data_files = [name for name in examined if self._is_user_data(name) or is_remote(name)]
+        if self.may_read_unseen:
+            # As in ``if exists(name): imread(name)``, wherever the name has come from.
+            tested_files = filter(os_path.isfile, sorted(self._watch.tested))
+            data_files += filter(self._may_be_data, tested_files)
+        self._add_possibly_read_files(data_files)
 
     def add_existence_checks(self) -> None:
         """Add the paths that the run tested or looked for, without opening them.
 
         Call this last. A path has only one check, and that of its contents must take precedence.
         """
-        self._require_found_paths_to_exist()
-        self._require_missing_paths_to_stay_missing()
+        # The result is stale if a path disappears that the run found with ``exists()``. A path from
+        # a directory listing needs no check of its own, as the listing is checked.
+        tested = sorted(self._watch.tested)
+        listed_paths = set(map(self._watch.absolute, self.listed_names())) if tested else set()
+        for name in tested:
+            is_listed = self._watch.absolute(name) in listed_paths
+            if not is_listed and os_path.exists(self._path_of(name)):
+                self._add_existence_check(FileInput(name, Kind.PRESENCE))
+
+        # It is also stale if a path appears that the run looked for and did not find.
+        for name in self._names_looked_for():
+            if os_path.exists(self._path_of(name)):
+                continue
+
+            # The name is stored in the cache, so skip a password that was merely tried as a path.
+            if not self._secret_filter.may_reveal_secret(name):
+                self._add_existence_check(FileInput(name))
 
     def listed_names(self) -> Iterator[str]:
         """Yield each name in the ``listings``, joined to its directory."""
@@ -345,12 +376,6 @@ class FileRules:
 
     # --- rule 1: what the run opens or looks for ------------------------------------------------
 
-    def _add_opened_files(self) -> None:
-        """Make the result depend on the data files that Python opened for reading."""
-        for path, read in self.changes.read.items():
-            if self._may_be_input(path) and self._is_input_data(path, read):
-                self._add_opened_file(path, read)
-
     def _add_opened_file(self, path: str, read: FileRead) -> None:
         if self._may_be_absent_elsewhere(path, read):
             file = FileInput(read.name, other_valid_states=(ABSENT,))
@@ -369,16 +394,6 @@ class FileRules:
         if self._is_requested_by_user(read.name, read.caller):
             return False
         return not self._is_in_project(path) and not self._is_settings_file(read.name)
-
-    def _add_new_downloads(self) -> None:
-        """Add the files that a library has fetched during the run, and then loaded."""
-        for path in sorted(self._watch.reread):
-            write = self.changes.written.get(path)
-            if write is None or write.caller is Caller.USER or not self._may_be_input(path):
-                continue
-            if self._is_software(path) and _is_download(path):
-                download = FileInput(path, Kind.OUTPUT, other_valid_states=(ABSENT,))
-                self.files.setdefault(path, download)
 
     def _is_input_data(self, path: str, read: FileRead) -> bool:
         """Return whether a file that the function opened is an input of its result.
@@ -412,37 +427,6 @@ class FileRules:
             return True
         return _is_download(path) or self._is_settings_file(read.name)
 
-    def _add_examined_files(self) -> None:
-        """Add the data files that were passed to `os.stat`, as is usual before a native read."""
-        examined = sorted(self._watch.examined)
-        data_files = [name for name in examined if self._is_user_data(name) or is_remote(name)]
-
-        # As in ``if exists(name): imread(name)``, wherever the name has come from.
-        if self.may_read_unseen:
-            tested_files = filter(os_path.isfile, sorted(self._watch.tested))
-            data_files += filter(self._may_be_data, tested_files)
-        self._add_possibly_read_files(data_files)
-
-    def _require_found_paths_to_exist(self) -> None:
-        """Make the result stale if a path disappears that the run found with ``exists()``."""
-        # A path from a directory listing needs no check of its own, as the listing is checked.
-        listed_paths = {self._watch.absolute(name) for name in self.listed_names()}
-
-        for name in sorted(self._watch.tested):
-            is_listed = self._watch.absolute(name) in listed_paths
-            if not is_listed and os_path.exists(self._path_of(name)):
-                self._add_existence_check(FileInput(name, Kind.PRESENCE))
-
-    def _require_missing_paths_to_stay_missing(self) -> None:
-        """Make the result stale if a path appears that the run looked for and did not find."""
-        for name in (*self._missing_for_python(), *self._missing_for_native_code()):
-            if os_path.exists(self._path_of(name)):
-                continue
-
-            # The name is stored in the cache, so skip a password that was merely tried as a path.
-            if not self._secret_filter.may_reveal_secret(name):
-                self._add_existence_check(FileInput(name))
-
     def _add_existence_check(self, file: FileInput) -> None:
         """Add a check that a path still exists or is still missing, unless the run created it."""
         path = self._path_of(file.name)
@@ -456,19 +440,33 @@ class FileRules:
     def _secret_filter(self) -> SecretFilter:
         return SecretFilter(self._strings)
 
-    def _missing_for_python(self) -> Iterator[str]:
-        """Yield the relevant files that Python tested for or tried to open, and did not find."""
-        # Failed tests, as with `os.path.exists`
+    def _names_looked_for(self) -> list[str]:
+        """Return the relevant files that the run may have looked for in vain. Some may exist."""
+        names = []
+
+        # Python's failed tests, as with `os.path.exists`, and its failed calls of `open`.
         for name, caller in list(self._watch.missing.items()):
             if caller is Caller.USER or self._is_relevant_library_lookup(name):
-                yield name
-
-        # Failed calls of `open`
+                names.append(name)
         failed_reads = [read for read in self.changes.read.values() if read.status is None]
         for read in failed_reads:
             is_requested = self._is_requested_by_user(read.name, read.caller)
             if is_requested or self._is_relevant_library_lookup(read.name):
-                yield read.name
+                names.append(read.name)
+
+        # We cannot see what native code or another process looks for, so guess from the strings.
+        names += self._strings.argument_paths
+        command_words = self._watch.command_words
+        if command_words:
+            names += [name for name in self._missing_named_files.values() if name in command_words]
+
+        # Code that neither tests for files nor catches read errors would have failed without one.
+        tests_existence = not files.EXISTENCE_TESTS.isdisjoint(self._strings.identifiers)
+        if tests_existence or self._catches_read_errors:
+            names += filter(self._strings.is_named_in_code, self._missing_named_files.values())
+        if self._catches_read_errors:
+            names += self._arguments_that_may_have_failed()
+        return names
 
     def _is_relevant_library_lookup(self, name: str) -> bool:
         """Return whether the result depends on a missing file that a library has looked for.
@@ -496,34 +494,6 @@ class FileRules:
         """
         base_name = os_path.basename(name)
         return not (self._strings.is_named_in_code(name) or has_common_suffix(base_name))
-
-    def _missing_for_native_code(self) -> Iterator[str]:
-        """Yield the files that native code or another process may have looked for and not found.
-
-        We cannot see those lookups, so this guesses from the file names in the code and arguments.
-        The caller skips the files that exist.
-        """
-        yield from self._strings.argument_paths
-        yield from self._missing_files_passed_to_programs()
-        if self._can_survive_missing_file():
-            yield from self._missing_files_named_in_code()
-        if self._catches_read_errors:
-            yield from self._arguments_that_may_have_failed()
-
-    def _can_survive_missing_file(self) -> bool:
-        """Return whether the code tests for files or catches read errors, instead of failing."""
-        tests_existence = any(test in self._strings.identifiers for test in files.EXISTENCE_TESTS)
-        return tests_existence or self._catches_read_errors
-
-    def _missing_files_passed_to_programs(self) -> list[str]:
-        command_words = self._watch.command_words
-        if not command_words:
-            return []
-        return [name for name in self._missing_named_files.values() if name in command_words]
-
-    def _missing_files_named_in_code(self) -> list[str]:
-        names = self._missing_named_files.values()
-        return [name for name in names if self._strings.is_named_in_code(name)]
 
     def _arguments_that_may_have_failed(self) -> Iterator[str]:
         """Yield the file names in the arguments that the function may have failed to read."""
@@ -562,47 +532,53 @@ class FileRules:
 
         Native code, such as Polars, may have read any of them without Python reporting it.
         """
-        command_words = self._command_words_that_may_name_data()
-        self._add_files_named_in_full(command_words)
-        self._add_files_named_by_patterns(command_words)
-        self._add_named_folders(command_words)
-        self._add_passed_paths()
-        if self.may_read_unseen:
-            self._add_files_named_in_containers()
-
-    def _command_words_that_may_name_data(self) -> list[str]:
-        """Return the arguments of the programs that the run started, except paths of software."""
-        return [
+        # The arguments of the programs that the run started, except paths of software.
+        command_words = [
             word
             for word in sorted(self._watch.command_words)
             if not files.is_system_path(word) and not is_in_library(word)
         ]
 
-    def _add_files_named_in_containers(self) -> None:
-        """Add the files named inside arguments and variables, as in a table's column of paths."""
-        for value in (*self._strings.argument_values, *self._strings.variable_values):
-            if type(value) not in _TYPES_WITHOUT_MEMBERS:
-                self._add_files_in_value(value)
-
-    def _add_files_named_in_full(self, command_words: Sequence[str]) -> None:
-        """Add the files whose complete names, like ``data/sales.csv``, occur in the call."""
+        # Complete names, like ``data/sales.csv``.
         self.named += self._strings.find_files()
-        self.named += [word for word in command_words if os_path.isfile(word)]
-
+        self.named += filter(os_path.isfile, command_words)
         for name in self.named:
             is_new_input = self._add_input_or_output(FileInput(name))
             if is_new_input:
                 self._add_companions(FileInput(name))
 
-    def _add_files_named_by_patterns(self, command_words: Sequence[str]) -> None:
-        """Add the files that match a glob like ``"*.csv"``, or an f-string like ``f"{n}.csv"``."""
+        # Globs like ``"*.csv"``, and f-strings like ``f"{n}.csv"``. If the user's code has expanded
+        # a glob itself, the rule for listings adds the matches.
         for pattern, listings in self._strings.find_globs(command_words):
-            # If the user's code expanded the glob itself, `_add_listed_files` adds the matches.
             if not self._was_expanded_by_user(pattern):
                 self._add_glob(listings)
-
         for listings in self._strings.find_templates():
             self._add_files_of_fstring(listings)
+
+        # Folders, except those that only start a path like ``DATA / name``.
+        folders = [
+            name
+            for name in self._strings.find_folders()
+            if not self._passed_paths.can_check_only_used_files(name)
+        ]
+        folders += [
+            word for word in command_words if os_path.isdir(word) and is_specific_path(word)
+        ]
+        for name in folders:
+            self._add_folder(os_path.normpath(name))
+
+        # The folders on which the cached functions that this one has called depend.
+        for name, file_types in sorted(self._watch.folders):
+            self._add_check_for_new_files(name, file_types)
+
+        if self._watch.stringified_paths or self._watch.stringified_paths_of_other_threads:
+            self._add_passed_paths()
+
+        # Names inside arguments and variables, as in a table's column of paths.
+        if self.may_read_unseen:
+            for value in (*self._strings.argument_values, *self._strings.variable_values):
+                if type(value) not in _TYPES_WITHOUT_MEMBERS:
+                    self._add_files_in_value(value)
 
     def _was_expanded_by_user(self, pattern: str) -> bool:
         return any(
@@ -611,69 +587,29 @@ class FileRules:
             if result.caller is Caller.USER
         )
 
-    def _add_named_folders(self, command_words: Iterable[str]) -> None:
-        """Make the result depend on the folders that the code, arguments or commands mention."""
-        folders_in_call = self._folders_that_may_be_read_whole()
-        folders_in_commands = [
-            word for word in command_words if os_path.isdir(word) and is_specific_path(word)
-        ]
-        for name in folders_in_call + folders_in_commands:
-            self._add_folder(os_path.normpath(name))
-
-        self._add_folders_of_nested_calls()
-
-    def _folders_that_may_be_read_whole(self) -> list[str]:
-        """Return the call's folders, except those that only start a path like ``DATA / name``."""
-        return [
-            name
-            for name in self._strings.find_folders()
-            if not self._passed_paths.can_check_only_used_files(name)
-        ]
-
-    def _add_folders_of_nested_calls(self) -> None:
-        """Add the folders on which the cached functions that this one has called depend."""
-        for name, file_types in sorted(self._watch.folders):
-            self._add_check_for_new_files(name, file_types)
-
     def _add_passed_paths(self) -> None:
         """Make the result depend on the paths that the function may have passed to native code.
 
         Native code needs a string, so these are the paths that the function has converted, as in
         ``str(DATA / "a.csv")``.
         """
-        names = self._passed_data_paths()
+        data_elsewhere = [name for name in self._passed_paths.elsewhere if self._may_be_data(name)]
+        names = [*self._passed_paths.in_named_folders, *data_elsewhere]
         self._add_possibly_read_files([name for name in names if os_path.isfile(name)])
 
-        missing_names = []
+        missing = []
         for name in names:
             if os_path.isdir(name):
-                self._add_folder_unless_prefix(name)
-            elif self._is_missing_and_unopened(name):
-                missing_names.append(name)
-        self._add_files_behind_missing_paths(missing_names)
+                if not self._strings.is_only_a_prefix(name):
+                    self._add_folder(name)
+            elif not os_path.exists(name) and self._path_of(name) not in self.changes.read:
+                missing.append(name)
 
-    def _passed_data_paths(self) -> list[str]:
-        """Return the passed paths that lie in a folder which the call names, or look like data."""
-        data_elsewhere = [name for name in self._passed_paths.elsewhere if self._may_be_data(name)]
-        return [*self._passed_paths.in_named_folders, *data_elsewhere]
-
-    def _add_folder_unless_prefix(self, name: str) -> None:
-        """Add a folder, unless the code uses it only to build longer paths."""
-        if not self._strings.is_only_a_prefix(name):
-            self._add_folder(name)
-
-    def _is_missing_and_unopened(self, name: str) -> bool:
-        """Return whether a path does not exist, and Python has not tried to read it."""
-        return not os_path.exists(name) and self._path_of(name) not in self.changes.read
-
-    def _add_files_behind_missing_paths(self, names: Sequence[str]) -> None:
-        """Add the files that a library may have read when it got paths that do not exist.
-
-        Such a path may be a glob, or the library may have appended a suffix to it.
-        """
-        globs = list(filter(has_magic, names))
-        globs += [f"{name}*" for name in names[:MAX_MISSING_PATHS] if not has_magic(name)]
-        self._add_glob([Listing.from_glob(glob, start="") for glob in globs])
+        # A path that does not exist may be a glob, or the library may have appended a suffix to it.
+        if missing:
+            globs = list(filter(has_magic, missing))
+            globs += [f"{name}*" for name in missing[:MAX_MISSING_PATHS] if not has_magic(name)]
+            self._add_glob([Listing.from_glob(glob, start="") for glob in globs])
 
     def _may_be_data(self, name: str) -> bool:
         """Return whether a path that the call does not name may hold the user's data."""
@@ -692,7 +628,17 @@ class FileRules:
 
         For example, a table may have a column of image paths, which native code may have read.
         """
-        names = self._names_missed_by_other_rules(value)
+        # Skip a column if the function has picked files from it, and opened them in Python.
+        directories = self._strings.search_directories
+        content_id = self._strings.identities.get(id(value))  # to reuse an earlier call's search
+        found: list[FoundFile] = []
+        for column in index_names_in(value, content_id, directories):
+            if not self._is_column_passed_over(value, column.sample):
+                found += column.find_existing(directories)
+
+        # The other rules have handled the first few strings, which ``all_strings`` has too.
+        handled_strings = self._strings.all_strings
+        names = {file.name for file in found if slashed(file.text) not in handled_strings}
         if len(names) >= files.MAX_FILES:
             self._watch.is_incomplete = True  # The user will be told that they cannot be checked.
             return
@@ -704,26 +650,6 @@ class FileRules:
         for name in data_names:
             if os_path.isdir(name) and is_specific_path(name):
                 self._add_folder(name)
-
-    def _names_missed_by_other_rules(self, value: Any) -> set[str]:
-        """Return the paths in a value, apart from its first few, which ``all_strings`` has too."""
-        found = self._find_files_in_columns_of(value)
-        handled_strings = self._strings.all_strings
-        return {file.name for file in found if slashed(file.text) not in handled_strings}
-
-    def _find_files_in_columns_of(self, value: Any) -> list[FoundFile]:
-        """Return the existing files and folders that a table or another container names.
-
-        A column is skipped if the function has picked files from it, and opened them in Python.
-        """
-        directories = self._strings.search_directories
-        content_id = self._strings.identities.get(id(value))  # to reuse an earlier call's search
-
-        found: list[FoundFile] = []
-        for column in index_names_in(value, content_id, directories):
-            if not self._is_column_passed_over(value, column.sample):
-                found += column.find_existing(directories)
-        return found
 
     def _is_column_passed_over(self, table: Any, sample: Iterable[str]) -> bool:
         """Judge from a sample whether the run has opened in Python what it needs of a column."""
@@ -742,24 +668,17 @@ class FileRules:
         """
         for listing in self._select_expandable(listings):
             matching_names = listing.names()
-            self._add_check_for_changed_matches(listing, matching_names)
-            self._add_contents_of_matches(listing, matching_names)
 
-    def _add_check_for_changed_matches(self, glob: Listing, matching_names: Sequence[str]) -> None:
-        """Make a new or deleted match of a glob cause a miss, if the run may have used the glob.
+            # A new or deleted match causes a miss. But a library raises an error for a glob without
+            # matches, so such a glob was unused, unless the code catches errors.
+            if matching_names or self._catches_read_errors:
+                self.listings.setdefault(listing, matching_names)
 
-        A library raises an error for a glob without matches. So such a glob was unused, unless the
-        code catches errors.
-        """
-        if matching_names or self._catches_read_errors:
-            self.listings.setdefault(glob, matching_names)
-
-    def _add_contents_of_matches(self, glob: Listing, matching_names: Sequence[str]) -> None:
-        """Make an edit of a matching file, or inside a matching folder, cause a miss."""
-        paths = glob.paths_of(matching_names)
-        for path in paths:
-            self._add_input_or_output(FileInput(path))
-        self._add_folders_among(paths, glob)
+            # So does an edit of a matching file, or inside a matching folder.
+            paths = listing.paths_of(matching_names)
+            for path in paths:
+                self._add_input_or_output(FileInput(path))
+            self._add_folders_among(paths, listing)
 
     def _add_files_of_fstring(self, listings: Sequence[Listing]) -> None:
         """Make the result depend on the files that an f-string like ``f"{city}.csv"`` may name.
@@ -773,23 +692,14 @@ class FileRules:
         globs = self._select_expandable(listings)
         used_matches_by_glob = {glob: self._choices.used_matches_of(glob) for glob in globs}
         if any(used_matches_by_glob.values()):
-            self._add_files_of_used_fstring(used_matches_by_glob)
-        else:
-            self._add_all_files_of_fstring(globs)
+            for glob, used_matches in used_matches_by_glob.items():
+                is_only_a_guess = glob.directory == "."  # The working directory is always tried.
+                if used_matches:
+                    self._add_used_matches(glob, used_matches)
+                elif not is_only_a_guess:
+                    self._add_possible_matches(glob)
+            return
 
-    def _add_files_of_used_fstring(
-        self, used_matches_by_glob: Mapping[Listing, Sequence[str]]
-    ) -> None:
-        """Add the files of an f-string, some of whose matches the run is known to have used."""
-        for glob, used_matches in used_matches_by_glob.items():
-            is_only_a_guess = glob.directory == "."  # The working directory is always tried.
-            if used_matches:
-                self._add_used_matches(glob, used_matches)
-            elif not is_only_a_guess:
-                self._add_possible_matches(glob)
-
-    def _add_all_files_of_fstring(self, globs: Sequence[Listing]) -> None:
-        """Add every file that an f-string like ``f"{city}.csv"`` may name, given its globs."""
         # If nothing matches at all, ``city`` may contain a subdirectory, as in "france/paris".
         if not any(glob.has_matches() for glob in globs):
             for glob in globs:
@@ -821,9 +731,12 @@ class FileRules:
         """
         matching_files = fstring_glob.paths()
 
-        written_by_this_call = self._outputs_among(matching_files)
-        if written_by_this_call:
-            self._add_matches_of_output_fstring(fstring_glob, written_by_this_call)
+        # If this call wrote ``plot_3.png``, then ``plot_4.png`` is probably the output of another
+        # call, and must not be an input of this one. But the same f-string may also serve for
+        # reading. So if "old" is among the call's strings, ``plot_old.png`` is a possible input.
+        outputs = self._outputs_among(matching_files)
+        if outputs:
+            self._add_matches(fstring_glob, [*outputs, *self._strings.fill_template(fstring_glob)])
             return
 
         # Code that catches errors such as FileNotFoundError may have tried a file that does not
@@ -831,17 +744,6 @@ class FileRules:
         if self._catches_read_errors:
             self._add_check_for_new_matches(fstring_glob, has_matches=bool(matching_files))
         self._add_matches(fstring_glob, matching_files)
-
-    def _add_matches_of_output_fstring(self, fstring_glob: Listing, outputs: list[str]) -> None:
-        """Make the result depend on only this call's files, for an f-string that names outputs.
-
-        If this call wrote ``plot_3.png`` through ``f"plot_{n}.png"``, then ``plot_4.png`` is
-        probably the output of another call, and must not be an input of this one.
-        """
-        # The same f-string may also serve for reading. So if "old" is a string in the code or the
-        # arguments, ``plot_old.png`` is a possible input.
-        possible_inputs = list(self._strings.fill_template(fstring_glob))
-        self._add_matches(fstring_glob, outputs + possible_inputs)
 
     def _add_matches(self, fstring_glob: Listing, names: Sequence[str]) -> None:
         self._add_possibly_read_files(names, group=fstring_glob)
@@ -1048,24 +950,13 @@ class FileRules:
 
     # --- rule 3: what the run lists -------------------------------------------------------------
 
-    def _add_listed_files(self) -> None:
-        """Make the result depend on the folders that the function listed, and on their files."""
-        for listing, result in self._seen_listings.items():
-            if self._is_listing_an_input(listing, result):
-                self._add_listing(listing, result.names)
-                self._add_contents_of_listed(listing, result.names)
-
     def _add_listing(self, listing: Listing, names: Sequence[str]) -> None:
-        """Make a file that appears in a listed folder, or disappears from it, cause a miss."""
+        """Make a change of a listed folder, of its files or of its subdirectories cause a miss."""
         self.listings[listing] = names
         if len(names) >= files.MAX_FILES:
             self.too_large.add(listing.directory)
 
-    def _add_contents_of_listed(self, listing: Listing, names: Sequence[str]) -> None:
-        """Make an edit of a listed file, or inside a listed subdirectory, cause a miss.
-
-        If the function has picked ``a.jpg`` from the listing, the other images are left out.
-        """
+        # If the function has picked ``a.jpg`` from the listing, the other images are left out.
         paths = self._choices.drop_unchosen(listing, listing.paths_of(names))
         self._add_possibly_read_files(paths, group=listing)
 
@@ -1083,55 +974,37 @@ class FileRules:
             return False
         if not self._is_requested_by_user(listing.directory, result.caller):
             return False
-        if self._is_search_for_free_name(path, result.caller):
+
+        # A library lists its output directory to find a free name, like ``run7``.
+        if result.caller is Caller.LIBRARY and path in self.changes.modified_directories:
             return False
-        return not self._is_scratch_directory(listing, listed_names=result.names)
 
-    def _is_search_for_free_name(self, path: str, caller: Caller) -> bool:
-        """Return whether a library listed its output directory, to find a name like ``run7``."""
-        return caller is Caller.LIBRARY and path in self.changes.modified_directories
-
-    def _is_scratch_directory(self, listing: Listing, listed_names: Sequence[str]) -> bool:
-        """Return whether the run created a directory, listed it, and then filled or removed it.
-
-        A new directory that is unchanged since the listing may be an inbox that others fill.
-        """
-        path = self._path_of(listing.directory)
-        if not self.changes.is_in_new_directory(path):
-            return False
-        return not os_path.isdir(path) or listing.names() != listed_names
+        # A directory that the run created, listed, and then filled or removed is scratch space. One
+        # that is unchanged since the listing may be an inbox that others fill.
+        if self.changes.is_in_new_directory(path):
+            return os_path.isdir(path) and listing.names() == result.names
+        return True
 
     # --- rule 4: what the run writes ------------------------------------------------------------
 
     def _add_written_files(self, result: Any) -> None:
-        """Record the files that the function wrote, so that deleting one causes a miss.
-
-        A cache hit would not write them again. ``result`` is what the function returned, which may
-        contain their names.
-        """
-        if not (self.changes.written or self.changes.may_write_natively):
-            return
-
-        returned_names = _existing_paths_in(result)
-        self._add_files_written_by_python(returned_names)
-
-        # Python does not see what native code writes, but the result may name such a file.
-        for name in self._outputs_among(returned_names):
-            self._add_input_or_output(FileInput(name))
-
-    def _add_files_written_by_python(self, returned_names: Iterable[str]) -> None:
-        """Add the written files, except temporary files and the private files of libraries.
-
-        Even those are added if they, or a directory above them, are among the ``returned_names``.
-        """
+        """Add the files that the run wrote. ``result`` is its return value, which may name some."""
+        names = file_names_in(strings_in(result))
+        returned_names = [name for name in names if not is_remote(name) and os_path.exists(name)]
         returned_paths = {self._path_of(name) for name in returned_names if is_specific_path(name)}
-        temp_prefix = f"{self.changes.real_paths[SHARED_TEMP]}/"
 
+        # Leave out temporary files and the private files of libraries, unless the result names them
+        # or a directory above them.
+        temp_prefix = f"{self.changes.real_paths[SHARED_TEMP]}/"
         for path, write in self.changes.written.items():
             is_saved_by_user = write.caller is Caller.USER and not path.startswith(temp_prefix)
             is_returned = any(ancestor in returned_paths for ancestor in path_and_parents(path))
             if is_saved_by_user or is_returned or self._is_user_data(write.name):
                 self._add_input_or_output(FileInput(write.name))
+
+        # Python does not see what native code writes, but the result may name such a file.
+        for name in self._outputs_among(returned_names):
+            self._add_input_or_output(FileInput(name))
 
     # --- for all rules --------------------------------------------------------------------------
 
@@ -1166,7 +1039,8 @@ class FileRules:
             names: The files.
             group: The directory and glob pattern by which they were found, if any.
         """
-        avoid_hashing = _are_too_large_to_hash(names)
+        sizes = [status.st_size for status in map(files.status_of, names) if status]
+        avoid_hashing = sum(sizes) > MAX_HASHED_BYTES
         for name in names:
             is_new_input = self._add_input_or_output(_file_input(name, group, avoid_hashing))
             if is_new_input:

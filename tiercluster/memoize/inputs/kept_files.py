@@ -156,7 +156,17 @@ def record_kept_files(watch: Watch, strings: CallStrings) -> dict[str, str]:
     outdated = {path: read.name for path, read in kept.items() if _is_outdated(path, read)}
 
     # No run has seen what a web framework has loaded for an uncached view, so ask the framework.
-    for held in _find_held_files(users, strings):
+    held_files: list[_HeldFile] = []
+    if "django" in users:
+        held_files += _django_databases()
+        held_files += _django_templates()
+    if "flask" in users:
+        held_files += _flask_templates()
+    if any("gettext" in name for name in strings.libraries):
+        catalogs = _loaded("gettext", "_translations") or ()
+        held_files += [_HeldFile(path) for _class, path in list(catalogs)]
+
+    for held in held_files:
         path = os_path.realpath(held.name)
         kept[path] = FileRead(held.name, None, Caller.LIBRARY, held.is_database)
         if is_edited_since(path, IMPORTED_AT_NS) and not held.is_current():
@@ -203,17 +213,6 @@ class _HeldFile(NamedTuple):
     name: str
     is_current: Callable[[], bool] = lambda: True
     is_database: bool = False
-
-
-def _find_held_files(users: set[Any], strings: CallStrings) -> Iterator[_HeldFile]:
-    if "django" in users:
-        yield from _django_databases()
-        yield from _django_templates()
-    if "flask" in users:
-        yield from _flask_templates()
-    if any("gettext" in name for name in strings.libraries):
-        catalogs = _loaded("gettext", "_translations") or ()
-        yield from (_HeldFile(path) for _class, path in list(catalogs))
 
 
 def _loaded(module: str, name: str) -> Any:

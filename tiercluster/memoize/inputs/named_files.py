@@ -140,8 +140,14 @@ class CallStrings:
         For example, the query ``SELECT * FROM 'sales.csv'`` also gives ``sales.csv``.
         """
         self.code_strings = _possible_paths_in(self.code_strings)
-        self.function_strings = _possible_paths_in_code(self.function_code)
-        self.argument_strings = _possible_local_paths_in(self.argument_strings)
+        self.function_strings = set[str]()
+        if self.function_code is not None:
+            self.function_strings = _possible_paths_in(analyze(self.function_code).strings)
+
+        # The arguments may come from a website's visitor, and merely testing a path such as
+        # ``//host/share`` would connect to that host.
+        in_arguments = _possible_paths_in(self.argument_strings)
+        self.argument_strings = {text for text in in_arguments if not is_remote(text)}
         self.all_strings = self.code_strings | self.argument_strings
 
         paths = {*self.argument_paths, *self.variable_paths, *self.package_directories}
@@ -151,35 +157,24 @@ class CallStrings:
 
     def find_files(self) -> list[str]:
         """Return the existing files that the call names, or can derive from a file argument."""
-        named = [
-            path
-            for path in self._find_files_named_in_full()
-            if _base_name(path) not in self._names_in_unread_attributes
-        ]
+        # A single word, such as "Makefile", may name a file that has no suffix.
+        words = filter(_WORD().fullmatch, (*self._top_level_arguments, *self.code_strings))
+        names = {*self._complete_names, *words}
+
+        found: list[str] = []
+        for directory in self.search_directories:
+            paths = [join_name(directory, name) for name in names_that_may_exist(directory, names)]
+            found += sorted(filter(os_path.isfile, paths))
+
+        # Look in the home and parent directories for the file names that exist nowhere else.
+        if self._home_and_parent_directories:
+            for name in self._complete_names:
+                if not any(map(os_path.isfile, self._candidate_paths(name))):
+                    found += filter(os_path.isfile, self._paths_in_home_and_parents(name))
+
+        named = [path for path in found if _base_name(path) not in self._names_in_unread_attributes]
         arguments = [path for path in named if _base_name(path) in self._argument_base_names]
         return named + self._find_derived_files(arguments)
-
-    def _find_files_named_in_full(self) -> Iterator[str]:
-        """Yield the existing files whose whole name is a string in the code or the arguments."""
-        names = {*self._complete_names, *self._single_words()}
-        for directory in self.search_directories:
-            yield from _existing_files_in(directory, names)
-        yield from self._find_files_in_home_and_parents()
-
-    def _single_words(self) -> list[str]:
-        """Return the strings such as "Makefile", which may name files that have no suffix."""
-        texts = (*self._top_level_arguments, *self.code_strings)
-        return [text for text in texts if _WORD().fullmatch(text)]
-
-    def _find_files_in_home_and_parents(self) -> Iterator[str]:
-        """Look in the home and parent directories for the file names that exist nowhere else."""
-        if not self._home_and_parent_directories:
-            return
-
-        for name in self._complete_names:
-            is_found = any(os_path.isfile(path) for path in self._candidate_paths(name))
-            if not is_found:
-                yield from filter(os_path.isfile, self._paths_in_home_and_parents(name))
 
     def _find_derived_files(self, paths: Sequence[str]) -> list[str]:
         """Return the existing files whose names the code may derive from these paths.
@@ -194,20 +189,11 @@ class CallStrings:
         for text in self.code_strings:
             if _NAME_OR_ENDING().fullmatch(text):
                 derived.update(_with_name_or_ending(paths, text))
-        derived.update(self._apply_replacements(paths))
+        for code in self.code_objects:  # as in ``.replace("images", "masks")``
+            derived.update(_replace_in_each(paths, replacements_in(code)))
 
         derived.difference_update(paths)
         return sorted(path for path in derived if not is_remote(path) and os_path.isfile(path))
-
-    def _apply_replacements(self, paths: Sequence[str]) -> Iterator[str]:
-        """Yield the paths that the code's `str.replace` calls would make from these paths.
-
-        With ``.replace("images", "masks")``, for example, ``images/a.png`` gives ``masks/a.png``.
-        """
-        for code in self.code_objects:
-            replacements = replacements_in(code)
-            if replacements:
-                yield from _replace_in_each(paths, replacements)
 
     def find_missing(self, is_wanted: Callable[[str], bool]) -> list[str]:
         """Return the paths at which a file might appear, for each wanted name that has none."""
@@ -415,23 +401,19 @@ class CallStrings:
         directories = _without_duplicates(["", *path_directories])
         if self._home_and_parent_directories:
             directories += self._find_folders_in_home_and_parents(directories)
-        return self._with_named_subdirectories(_without_duplicates(directories))
 
-    def _with_named_subdirectories(self, start_directories: Sequence[str]) -> list[str]:
-        """Return these directories, followed by those below them that the call's strings name.
-
-        This descends one level at a time, to follow a chain such as ``ROOT / "data" / "raw"``.
-        """
+        # Descend one level at a time, to follow a chain such as ``ROOT / "data" / "raw"``.
         names = {*self.all_strings, *self._file_names_in_code}
-        directories = dict.fromkeys(start_directories)  # an ordered set
-        newly_found = list(start_directories)
+        newly_found = _without_duplicates(directories)
+        found = dict.fromkeys(newly_found)  # an ordered set
         for _ in range(MAX_LEVELS):
-            subdirectories = self._find_subdirectories(newly_found, names)
-            newly_found = [path for path in subdirectories if path not in directories]
+            candidates = islice(self._possible_subdirectories(newly_found, names), MAX_SEARCHED)
+            existing = [os_path.normpath(path) for path in candidates if os_path.isdir(path)]
+            newly_found = [path for path in dict.fromkeys(existing) if path not in found]
             if not newly_found:
                 break
-            directories |= dict.fromkeys(newly_found)
-        return list(directories)
+            found |= dict.fromkeys(newly_found)
+        return list(found)
 
     def _find_folders_in_home_and_parents(self, known_directories: Collection[str]) -> list[str]:
         """Return the folders that the code's strings name in the home or in a parent directory.
@@ -439,24 +421,14 @@ class CallStrings:
         For example, this finds ``data`` in ``Path(__file__).parents[1] / "data"``.
         """
         directory_count = len(known_directories) + len(self._home_and_parent_directories)
+        max_names = MAX_SEARCHED // directory_count  # Each name is looked up in each directory.
 
         found: list[str] = []
-        for name in self._likeliest_directory_names(lookups_per_name=directory_count):
+        for name in self._rank_directory_names(self.code_strings)[:max_names]:
             # If ``./data`` exists, the code probably means that, rather than ``~/data``.
             if not _exists_in_any([*known_directories, *found], name):
                 found += filter(os_path.isdir, self._paths_in_home_and_parents(name))
         return found
-
-    def _likeliest_directory_names(self, lookups_per_name: int) -> list[str]:
-        """Return as many of the code's strings as `MAX_SEARCHED` lookups on disk can try."""
-        max_names = MAX_SEARCHED // lookups_per_name
-        return self._rank_directory_names(self.code_strings)[:max_names]
-
-    def _find_subdirectories(self, parents: Iterable[str], names: Collection[str]) -> list[str]:
-        """Return the existing directories that result from joining a parent and a name."""
-        candidates = islice(self._possible_subdirectories(parents, names), MAX_SEARCHED)
-        existing = [os_path.normpath(path) for path in candidates if os_path.isdir(path)]
-        return _without_duplicates(existing)
 
     def _possible_subdirectories(
         self, parents: Iterable[str], names: Collection[str]
@@ -509,14 +481,14 @@ class CallStrings:
         directories = []
         if self.uses_home_directory:
             directories.append(os_path.expanduser("~"))
-        if self._uses_any_of(_PARENT_FUNCTIONS):  # as in ``path.parent``
+        if not _PARENT_FUNCTIONS.isdisjoint(self.identifiers):  # as in ``path.parent``
             directories += self._parents_of_known_paths()
         return _without_duplicates(directories)
 
     def _parents_of_known_paths(self) -> list[str]:
         """Return the nearest few directories above each path that the code has, except ``/``."""
         known_paths = self.paths[:MAX_DIRECTORIES]
-        if self._uses_any_of(ABSOLUTE_PATH_FUNCTIONS):  # as in ``Path.cwd()``
+        if not ABSOLUTE_PATH_FUNCTIONS.isdisjoint(self.identifiers):  # as in ``Path.cwd()``
             known_paths.append(os_path.abspath(""))
 
         directories = []
@@ -524,9 +496,6 @@ class CallStrings:
             parents_below_root = PurePath(path).parents[:-1]
             directories += [slashed(parent) for parent in parents_below_root[:MAX_LEVELS]]
         return directories
-
-    def _uses_any_of(self, identifiers: frozenset[str]) -> bool:
-        return not identifiers.isdisjoint(self.identifiers)
 
     def _candidate_paths(self, name: str) -> list[str]:
         return [
@@ -542,19 +511,15 @@ class CallStrings:
             Listing.from_glob(pattern.lstrip("/"), directory)
             for directory in self.named_directories
         ]
-        if self._may_apply_to_working_directory(pattern):
+
+        # A recursive glob such as ``**/*.csv`` probably belongs to a data directory that the call
+        # names. The whole project is searched only if there is no such directory.
+        if not (pattern.startswith("**") and self._data_directories):
             listings.append(Listing.from_glob(expand_home(pattern), start=""))
 
         # Never list the root directory: a string such as "/*.csv" is the end of a longer pattern.
         unique_listings = dict.fromkeys(listings)
         return [listing for listing in unique_listings if listing.directory.strip("/")]
-
-    def _may_apply_to_working_directory(self, pattern: str) -> bool:
-        # A recursive glob such as ``**/*.csv`` probably belongs to a data directory that the call
-        # names. The whole project is searched only if there is no such directory.
-        if pattern.startswith("**"):
-            return not self._data_directories
-        return True
 
     # --- strings that name nothing by themselves ------------------------------------------------
 
@@ -605,36 +570,28 @@ class CallStrings:
         The keys are base names, such as "sales" for the string "data/sales".
         """
         uses = defaultdict[str, set[_StringUse]](set)
-        for use in (*self._uses_of_package_directories(), *self._uses_of_strings()):
-            uses[_base_name(use.text)].add(use)
-        return dict(uses)
 
-    def _uses_of_package_directories(self) -> Iterator[_StringUse]:
-        """Yield the directories that come from ``__file__``, each as the start of other paths."""
+        # A directory that comes from ``__file__`` is the start of other paths.
         for directory in self.package_directories:
-            yield _StringUse(directory, Role.PARTIAL, is_path=False)
+            uses[_base_name(directory)].add(_StringUse(directory, Role.PARTIAL, is_path=False))
 
-    def _uses_of_strings(self) -> Iterator[_StringUse]:
-        """Yield each string with the role of its *holder*: the literal or variable that has it."""
+        # Any other string has the role of its holder: the literal or the variable that has it.
+        strings: set[tuple[StringLiteral | str | None, str, bool]] = set()
+        for code in self.code_objects:
+            strings.update((StringLiteral(text), text, False) for text in analyze(code).strings)
+        strings.update(self.variable_strings, self._strings_in_arguments)
+
         path_parameters = frozenset(self._parameters_that_name_files())
         role_by_holder = find_roles(self.code_objects, self.function_code, path_parameters)
-
-        for holder, text, is_path in self._strings_with_holders():
+        for holder, text, is_path in strings:
             if _base_name(text) in self._names_in_unread_attributes:
                 role = Role.PARTIAL  # The code never sees the string, so it gets the weakest role.
             elif holder is None:
                 role = Role.WHOLE  # We cannot follow an item of a container, so assume the worst.
             else:
                 role = role_by_holder.get(holder, Role.WHOLE)
-            yield _StringUse(text, role, is_path)
-
-    def _strings_with_holders(self) -> set[tuple[StringLiteral | str | None, str, bool]]:
-        """Return ``(holder, text, is_path)`` for each string in a literal, variable or argument."""
-        strings: set[tuple[StringLiteral | str | None, str, bool]] = set()
-        for code in self.code_objects:
-            strings.update((StringLiteral(text), text, False) for text in analyze(code).strings)
-        strings.update(self.variable_strings, self._strings_in_arguments)
-        return strings
+            uses[_base_name(text)].add(_StringUse(text, role, is_path))
+        return dict(uses)
 
     def _parameters_that_name_files(self) -> Iterator[str]:
         """Yield the parameters whose argument names a file or folder in a named directory."""
@@ -659,7 +616,22 @@ class CallStrings:
         A script often passes the same ``args`` object to all its steps. A step that never reads
         ``args.output_dir`` does not depend on that directory, unless it gets the name elsewhere.
         """
-        unread_attributes = self._find_unread_attributes()
+        settings_objects = [value for value in self.arguments.values() if is_plain_record(value)]
+        uses_reflection = not _REFLECTION.isdisjoint(self.identifiers)  # such as `getattr`
+        if not settings_objects or uses_reflection:
+            return set()
+
+        # A string may mention an attribute, too, as in ``"{0.out}".format(args)``.
+        words_in_strings = _WORD().findall(" ".join(self.code_strings))
+        mentioned_words = {*self.identifiers, *self.arguments, *words_in_strings}
+
+        # Code that mentions none of an object's attributes presumably passes the object to a
+        # library, which may read them all.
+        unread_attributes = set[str]()
+        for settings_object in settings_objects:
+            attribute_names = set(attributes(settings_object))
+            if not attribute_names.isdisjoint(mentioned_words):
+                unread_attributes |= attribute_names - mentioned_words
         if not unread_attributes:
             return set()
 
@@ -672,31 +644,6 @@ class CallStrings:
             else:
                 read_names.add(_base_name(text))
         return unread_names - read_names
-
-    def _find_unread_attributes(self) -> set[str]:
-        """Return the attributes of settings objects in the arguments that the code never mentions.
-
-        Given ``args = Namespace(data="in", out="out")``, code that has only ``args.data`` leaves
-        ``out`` unread.
-        """
-        settings_objects = [value for value in self.arguments.values() if is_plain_record(value)]
-        uses_reflection = self._uses_any_of(_REFLECTION)  # such as `getattr`
-        if not settings_objects or uses_reflection:
-            return set()
-
-        mentioned_words = self._words_in_code()
-        unread = set[str]()
-        for settings_object in settings_objects:
-            unread |= _unread_attributes_of(settings_object, mentioned_words)
-        return unread
-
-    def _words_in_code(self) -> set[str]:
-        """Return the code's identifiers and parameters, and the words in its strings.
-
-        A string may refer to an attribute, too, as in ``"{0.out}".format(args)``.
-        """
-        words_in_strings = _WORD().findall(" ".join(self.code_strings))
-        return {*self.identifiers, *self.arguments, *words_in_strings}
 
     # --- the names that the code may build ------------------------------------------------------
 
@@ -721,7 +668,7 @@ class CallStrings:
 
         # An unknown directory at the start is covered by looking in all named directories.
         relative_names = {name.removeprefix("{}/") for name in names}
-        return sorted(name for name in relative_names if _WORD().search(name))
+        return sorted(filter(_WORD().search, relative_names))
 
     def _names_from_format_string(self, text: str) -> Iterator[str]:
         """Yield the file and folder names that a format string in the code may produce.
@@ -781,46 +728,24 @@ class CallStrings:
 
         ``{}`` stands for an unknown part of a name.
         """
-        return {
-            *self.all_strings,
-            *self.paths,
-            *self._arguments_with_suffixes(),
-            *self._templates_from_suffixes(),
-            *self._files_derived_from_arguments(),
-            *self._possible_format_results(),
-        }
+        names = {*self.all_strings, *self.paths, *self._arguments_with_suffixes()}
 
-    def _templates_from_suffixes(self) -> list[str]:
-        """Return ``{}.csv`` if the code has the string ".csv", as in ``name + ".csv"``."""
-        return ["{}" + text for text in self.code_strings if _SUFFIX().fullmatch(text)]
+        # as in ``name + ".csv"``
+        names.update("{}" + text for text in self.code_strings if _SUFFIX().fullmatch(text))
 
-    def _files_derived_from_arguments(self) -> list[str]:
-        """Return the existing files that the code may get as in ``path.with_suffix(".json")``."""
-        file_arguments = sorted(text for text in self.argument_strings if may_name_file(text))
-        return self._find_derived_files(file_arguments)
+        # as in ``path.with_suffix(".json")``
+        names.update(self._find_derived_files(sorted(filter(may_name_file, self.argument_strings))))
 
-    def _possible_format_results(self) -> Iterator[str]:
-        """Yield what the code's f-strings may produce, with ``{}`` for each unknown part."""
-        format_strings = sorted(text for text in self.code_strings if _FORMAT_FIELD().search(text))
+        format_strings = sorted(filter(_FORMAT_FIELD().search, self.code_strings))
         for format_string in format_strings:
-            yield _blank_out_fields(format_string)
-            yield self._fill_in_arguments(format_string)
+            names.add(_blank_out_fields(format_string))
+            names.add(self._fill_in_arguments(format_string))
 
         # A helper function may receive an argument under any name, so try each one in each string.
         combinations = product(format_strings, sorted(self.argument_strings))
         for format_string, argument in islice(combinations, MAX_SEARCHED):
-            yield _blank_out_fields(format_string).replace("{}", argument)
-
-
-def _unread_attributes_of(settings_object: Any, mentioned_words: set[str]) -> set[str]:
-    """Return the attributes of an object that the code does not mention, if it mentions any.
-
-    Code that mentions none presumably passes the object to a library, which may read them all.
-    """
-    attribute_names = set(attributes(settings_object))
-    if attribute_names.isdisjoint(mentioned_words):
-        return set()
-    return attribute_names - mentioned_words
+            names.add(_blank_out_fields(format_string).replace("{}", argument))
+        return names
 
 
 def _is_plausible_data_glob(listing: Listing) -> bool:
@@ -830,44 +755,27 @@ def _is_plausible_data_glob(listing: Listing) -> bool:
     So the glob must be harmless, stay within a data folder, and seem to match something.
     """
     directory, pattern = listing
-    if _is_suspicious_glob(pattern):
+    reaches_hidden_or_parent = "/." in f"/{pattern}"  # as in ``*/.ssh`` or ``*/../``
+    is_too_slow = pattern.count("**") > 1
+    is_probably_prose = " " in pattern
+    if reaches_hidden_or_parent or is_too_slow or is_probably_prose:
         return False
 
     # In the working directory, allow ``*.csv``, but no search through its subdirectories.
     if directory == ".":
         return "/" not in pattern and listing.has_matches()
-    return _is_data_folder(directory) and _may_have_matches(listing)
-
-
-def _may_have_matches(listing: Listing) -> bool:
-    """Return whether a glob has matches. A huge tree counts, so that the user gets a warning."""
-    is_too_large_to_search = "**" in listing.pattern and not is_searchable(listing.directory)
-    return is_too_large_to_search or listing.has_matches()
-
-
-def _is_suspicious_glob(pattern: str) -> bool:
-    reaches_hidden_or_parent = "/." in f"/{pattern}"  # as in ``*/.ssh`` or ``*/../``
-    is_too_slow = pattern.count("**") > 1
-    is_probably_prose = " " in pattern
-    return reaches_hidden_or_parent or is_too_slow or is_probably_prose
-
-
-def _is_data_folder(directory: str) -> bool:
-    if not is_specific_path(directory):
+    if not is_specific_path(directory) or contains_system_folder(f"{os_path.realpath(directory)}/"):
         return False
-    return not contains_system_folder(f"{os_path.realpath(directory)}/")
+
+    # A huge tree counts as a match, so that the user gets a warning.
+    is_too_large_to_search = "**" in pattern and not is_searchable(directory)
+    return is_too_large_to_search or listing.has_matches()
 
 
 def join_name(directory: str, name: str) -> str:
     """Join a name to a directory, even if it begins with a slash. "" is the working directory."""
     path = f"{directory}/{name}" if directory else expand_home(name)
     return os_path.normpath(path)
-
-
-def _existing_files_in(directory: str, names: Collection[str]) -> list[str]:
-    """Join the names to a directory, and return the sorted paths that are existing files."""
-    paths = [join_name(directory, name) for name in names_that_may_exist(directory, names)]
-    return sorted(path for path in paths if os_path.isfile(path))
 
 
 def _with_name_or_ending(paths: Iterable[str], text: str) -> Iterator[str]:
@@ -954,19 +862,6 @@ def _possible_paths_in(texts: Collection[str]) -> set[str]:
             candidates.add(text)
         candidates.update(_QUOTED().findall(text[: 64 * MAX_NAME_CHARS]))
     return {url_to_path(text) for text in candidates if "\0" not in text}
-
-
-def _possible_paths_in_code(code: CodeType | None) -> set[str]:
-    return set() if code is None else _possible_paths_in(analyze(code).strings)
-
-
-def _possible_local_paths_in(arguments: Collection[str]) -> set[str]:
-    """Return the possible paths in the arguments, without network paths such as ``//host/share``.
-
-    The arguments may come from a website's visitor, and merely testing such a path would connect to
-    that host.
-    """
-    return {text for text in _possible_paths_in(arguments) if not is_remote(text)}
 
 
 def url_to_path(text: str) -> str:

@@ -38,6 +38,5 @@ def may_read_unseen(watch: Watch, strings: CallStrings) -> bool:
     if strings.has_unknown_objects or watch.has_workers or watch.command_words:
         return True
 
-    packages = {*strings.packages, *watch.libraries}
-    packages.update(module.partition(".")[0] for module, _name in watch.unpickled)
-    return bool(native_readers_among(packages))
+    unpickled = {module.partition(".")[0] for module, _name in watch.unpickled}
+    return bool(native_readers_among({*strings.packages, *watch.libraries, *unpickled}))

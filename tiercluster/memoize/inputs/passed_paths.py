@@ -180,7 +180,11 @@ class PassedPaths:
         as a string, and we do see conversions such as ``str(path)``. The dict maps each absolute
         path to the string that the function had, as in ``{"/app/data/a.csv": "data/a.csv"}``.
         """
-        own_spellings = self._paths_passed_by_run()
+        # Take the paths that the run has turned into strings, if they could reach a reader.
+        caller_by_spelling = dict(self._watch.stringified_paths)
+        own_spellings = list(caller_by_spelling)
+        if caller_by_spelling and not self._may_read_natively:
+            own_spellings = self._select_given_to_library_or_returned(caller_by_spelling)
 
         # Any other thread may have been working for the function, so include its paths too.
         other_threads_spellings = list(self._watch.stringified_paths_of_other_threads)
@@ -188,13 +192,6 @@ class PassedPaths:
             self._watch.absolute(spelling): spelling
             for spelling in (*other_threads_spellings, *own_spellings)
         }
-
-    def _paths_passed_by_run(self) -> list[str]:
-        """Return the paths that the run has turned into strings, if they could reach a reader."""
-        caller_by_spelling = dict(self._watch.stringified_paths)
-        if not caller_by_spelling or self._may_read_natively:
-            return list(caller_by_spelling)
-        return self._select_given_to_library_or_returned(caller_by_spelling)
 
     def _select_given_to_library_or_returned(
         self, caller_by_spelling: dict[str, Caller]

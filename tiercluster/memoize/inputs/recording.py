@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from io import IOBase
@@ -99,7 +99,10 @@ class Recording:
         self._outdated_in_libraries = record_kept_files(watch, strings)
         self._workers = WorkerInputs(watch, strings)
 
-        self._rules = FileRules(watch, strings, _project_unless_home(checker), files_in_key)
+        # The project's files count as the user's data. But a project that is the home directory
+        # would also include what libraries have downloaded.
+        project = "" if checker.project in user_home_prefixes() else checker.project
+        self._rules = FileRules(watch, strings, project, files_in_key)
         self._files = self._rules.files  # shared with the rules, which fill it in later
         self._path_of = self._rules.changes.path_of
         self._file_states: dict[str, bytes] = {}  # by absolute name
@@ -119,24 +122,21 @@ class Recording:
             SerializationError: An input changed during the run, or cannot be checked.
         """
         try:
-            # Find the files, even those that only another file or a database's view names.
             self._rules.apply(result)
-            self._add_files_named_in_files()
+            if self._rules.may_read_unseen:
+                self._add_files_named_in_files()
             if "duckdb" in self._strings.libraries:
                 names_in_views = list(databases.names_in_views(self._database_names()))
                 self._rules.add_indirectly_named(names_in_views)
             self._rules.add_existence_checks()
             forget_new_files(self._watch, is_worth_keeping=self._is_input_that_call_does_not_name)
-            self._record_globals_named_in_files()
 
+            if self._strings.find_queried_globals is not None:
+                self._record_globals_named_in_files(self._strings.find_queried_globals)
             if self._files:
                 self._read_file_states()
 
-            # Note the inputs whose changes cannot be detected, such as a huge folder.
             self.hidden_inputs += self._find_hidden_inputs()
-            self.hidden_inputs += self._find_unnamed_reads()
-            self.hidden_inputs += self._find_network_paths()
-            self.hidden_inputs += self._find_native_existence_tests()
             return self._inputs_by_item(result, items)
         except (OSError, ValueError) as error:  # The working directory may have been deleted.
             raise SerializationError(f"its files cannot be checked ({error})") from error
@@ -229,15 +229,40 @@ class Recording:
 
     def _inputs_by_item(self, result: Any, items: Sequence[Any]) -> list[tuple[Input, ...]]:
         """Return the inputs of each item of a batch, or of the call if there are no items."""
-        # All items depend on the inputs other than files.
-        shared_inputs = [
-            *self._link_inputs(),
-            *self._listing_inputs(),
-            *self._variable_inputs(),
-            *self._secret_inputs(),
-            *self._absent_module_inputs(),
-            *self._time_inputs(),
-        ]
+        # All items depend on the inputs other than files. The call's files are recorded under the
+        # targets of symbolic links, such as ``latest``, so a hit must check where those point.
+        shared_inputs: list[Input] = []
+        links = {
+            link for name in list(self._watch.resolved_links) for link in self._links_along(name)
+        }
+        if self._files or self._rules.listings:
+            links |= self._links_that_libraries_may_resolve()
+        for link in sorted(links):
+            state = self._read_state(FileInput(link, Kind.LINK))
+            shared_inputs += self._portable_inputs(Kind.LINK, link, [state])
+
+        for listing, names in self._rules.listings.items():
+            states = [digest_of(names)]
+            if self._rules.changes.is_in_new_directory(self._path_of(listing.directory)):
+                states.append(digest_of([]))  # If it is missing, the run would create it again.
+            shared_inputs += self._portable_inputs(
+                Kind.LISTING, listing.directory, states, pattern=listing.pattern
+            )
+
+        shared_inputs += self._variable_inputs()
+        shared_inputs += self._secret_inputs()
+
+        # The modules that the user's code has looked for, and that are not installed. `find_spec`
+        # raises no event, so any string in code that calls it may be the name of a module.
+        modules = self._watch.imports.intersection(self._strings.libraries)
+        if any(name.endswith("find_spec") for name in self._strings.libraries):
+            modules |= self._strings.code_strings
+        for name in sorted(modules):
+            if name.isidentifier() and not is_installed_module(name):
+                shared_inputs.append(_make_input(Kind.ABSENT_MODULE, name, [ABSENT]))
+
+        if not _TIME_READERS.isdisjoint(self._strings.identifiers):
+            shared_inputs += self._time_inputs()
         if self._depends_on_home_location(result):
             home_state = environment.value_digest(os.environ.get(HOME_VARIABLE))
             shared_inputs.append(_make_input(Kind.VARIABLE, HOME_VARIABLE, states=[home_state]))
@@ -248,30 +273,19 @@ class Recording:
             inputs_by_path[path] = self._portable_inputs(file.kind, file.name, states, file.pattern)
 
         inputs_by_item = []
-        for paths in self._paths_by_item(items):
+        paths_by_item = self._paths_by_item(items) if items else [sorted(self._files)]
+        for paths in paths_by_item:
             file_inputs = [each for path in paths for each in inputs_by_path[path]]
             inputs_by_item.append((*file_inputs, *shared_inputs))
         return inputs_by_item
 
     def _time_inputs(self) -> Iterator[Input]:
-        """Yield the times of the run's files if its code reads any, as when it picks the latest."""
-        if _TIME_READERS.isdisjoint(self._strings.identifiers):
-            return
-
+        """Yield the times of the run's files, for code that reads them, as to pick the latest."""
         names = {file.name for file in self._files.values() if file.kind is Kind.FILE}
         names.update(self._files_in_key, self._rules.listed_names())
         for name in sorted(filter(os_path.isfile, names)):
             state = self._read_state(FileInput(name, Kind.SIZE_AND_TIME))
             yield from self._portable_inputs(Kind.SIZE_AND_TIME, name, [state])
-
-    def _listing_inputs(self) -> Iterator[Input]:
-        for listing, names in self._rules.listings.items():
-            states = [digest_of(names)]
-            if self._rules.changes.is_in_new_directory(self._path_of(listing.directory)):
-                states.append(digest_of([]))  # If it is missing, the run would create it again.
-            yield from self._portable_inputs(
-                Kind.LISTING, listing.directory, states, pattern=listing.pattern
-            )
 
     def _portable_inputs(
         self, kind: Kind, name: str, states: Sequence[bytes], pattern: str = ""
@@ -310,13 +324,9 @@ class Recording:
         If every item names some files, an item does not depend on the files that only other items
         name. Without this, an edit of one file would recompute the whole batch.
         """
-        all_paths = sorted(self._files)
-        if not items:  # This is a single call, and not a batch.
-            return [all_paths]
-
         own_paths_by_item = self._find_paths_named_by_items(items)
         if own_paths_by_item is None:
-            return [all_paths] * len(items)
+            return [sorted(self._files)] * len(items)
 
         # All items share the other files, such as a model. But if an item names ``scans/7.png``,
         # then ``scans/8.png`` was found by the same glob, and belongs to an item of another batch.
@@ -355,22 +365,6 @@ class Recording:
         return paths_by_item
 
     # --- symbolic links -------------------------------------------------------------------------
-
-    def _link_inputs(self) -> Iterator[Input]:
-        """Yield the symbolic links that the call resolved, such as ``data`` or ``latest``.
-
-        The call's files are then recorded under the link's target, so a later hit must check that
-        the link still points there.
-        """
-        links = set[str]()
-        for name in list(self._watch.resolved_links):
-            links.update(self._links_along(name))
-        if self._files or self._rules.listings:
-            links |= self._links_that_libraries_may_resolve()
-
-        for link in sorted(links):
-            state = self._read_state(FileInput(link, Kind.LINK))
-            yield from self._portable_inputs(Kind.LINK, link, [state])
 
     def _links_that_libraries_may_resolve(self) -> set[str]:
         """Return the symbolic links that a library may have followed to reach an input file.
@@ -475,17 +469,6 @@ class Recording:
                 version=secret_name,
             )
 
-    def _absent_module_inputs(self) -> Iterator[Input]:
-        """Yield the modules that the user's code has looked for, and that are not installed."""
-        candidates = self._watch.imports.intersection(self._strings.libraries)
-        if any(name.endswith("find_spec") for name in self._strings.libraries):
-            # `find_spec` raises no event, so any string in the code may be the module's name.
-            candidates |= self._strings.code_strings
-
-        for name in sorted(candidates):
-            if name.isidentifier() and not is_installed_module(name):
-                yield _make_input(Kind.ABSENT_MODULE, name, [ABSENT])
-
     def _depends_on_home_location(self, result: Any) -> bool:
         """Return whether the result depends on where the user's home directory is.
 
@@ -494,6 +477,11 @@ class Recording:
         """
         if self._watch.exclusions.excludes_variable(HOME_VARIABLE):  # by ``untracked=``
             return False
+
+        strings = self._strings
+        has_variable = HOME_VARIABLE in self._watch.variables or HOME_VARIABLE in self._variables
+        if not (has_variable or strings.uses_home_directory or strings.paths):
+            return False  # The call has no means to know where the home directory is.
         if self._relocator.uses_home and _contains_name_of_home(result):
             return True
 
@@ -569,8 +557,24 @@ class Recording:
 
     def _find_hidden_inputs(self) -> Iterator[HiddenInput]:
         """Yield a reason and a remedy for each group of files whose changes would go unnoticed."""
-        yield from self._find_too_many_files()
-        yield from self._find_started_programs()
+        limit = f"more than {files.MAX_FILES:,} files"
+        for folder in sorted(self._rules.too_large):
+            reason = f"it uses the folder {folder}, which has {limit}, too many to check"
+            yield HiddenInput(reason, _LARGE_FOLDER_REMEDY, name=os_path.join(folder, ""))
+        if self._watch.is_incomplete and not self._rules.too_large:
+            remedy = f"{_LARGE_FOLDER_REMEDY}, and list their folders in untracked="
+            yield HiddenInput(f"it uses {limit}, too many to check", remedy)
+
+        # A program that the user's code has neither started nor named is a part of some library.
+        for program, caller in sorted(self._watch.programs.items()):
+            if caller is Caller.USER or self._is_named_program(program):
+                yield HiddenInput(
+                    f"it starts the program {program}, and tiercluster cannot see what that reads",
+                    "List the files that the program reads in depends_on=, unless its command line "
+                    "names them all",
+                    name=f"program:{program}",
+                )
+
         yield from template_context.find_hidden_inputs(self._watch)
         yield from self._workers.find_hidden_inputs(self._may_matter_to_workers)
 
@@ -582,42 +586,30 @@ class Recording:
                     name=os_path.basename(name),
                 )
 
-    def _find_too_many_files(self) -> Iterator[HiddenInput]:
-        """Yield a hidden input for each folder, or else the whole run, that has too many files."""
-        limit = f"more than {files.MAX_FILES:,} files"
-        for folder in sorted(self._rules.too_large):
-            reason = f"it uses the folder {folder}, which has {limit}, too many to check"
-            yield HiddenInput(reason, _LARGE_FOLDER_REMEDY, name=os_path.join(folder, ""))
+        native_libraries = native_readers_among(self._strings.packages)  # such as cv2
+        if native_libraries:
+            yield from self._find_unnamed_reads(native_libraries)
+            yield from self._find_network_paths()
 
-        if self._watch.is_incomplete and not self._rules.too_large:
-            remedy = f"{_LARGE_FOLDER_REMEDY}, and list their folders in untracked="
-            yield HiddenInput(f"it uses {limit}, too many to check", remedy)
-
-    def _find_started_programs(self) -> Iterator[HiddenInput]:
-        """Yield a hidden input for each program that the user's code has started or named.
-
-        Any other program counts as a part of the library that has started it.
-        """
-        for program, caller in sorted(self._watch.programs.items()):
-            if caller is Caller.USER or self._is_named_program(program):
+        # On Windows, ``from os.path import exists`` gives a native function, which raises no event.
+        for value in self._strings.variable_values:
+            if type(value) is BuiltinFunctionType and value in NATIVE_TESTS:
+                name = NATIVE_TESTS[value]
+                watched_call = f"os.path.{name}(...)"
                 yield HiddenInput(
-                    f"it starts the program {program}, and tiercluster cannot see what that reads",
-                    "List the files that the program reads in depends_on=, unless its command line "
-                    "names them all",
-                    name=f"program:{program}",
+                    f"it calls {name}, and tiercluster cannot see which files that looks for",
+                    f"Write {watched_call} instead, or list those files in depends_on=",
+                    name=f"reader:{name}",
                 )
 
-    def _find_unnamed_reads(self) -> Iterator[HiddenInput]:
+    def _find_unnamed_reads(self, native_libraries: Collection[str]) -> Iterator[HiddenInput]:
         """Yield a hidden input if the function certainly reads a file, but we cannot tell which.
 
         For example, it always calls ``cv2.imread``, with a path that is built in a way that we
         cannot follow. A change of that file would go unnoticed.
         """
         code = self._strings.function_code
-        native_libraries = native_readers_among(self._strings.packages)  # such as cv2
-        if code is None or not native_libraries:
-            return
-        if self._has_possible_source():  # It may be reading a known file, a URL or a buffer.
+        if code is None or self._has_possible_source():
             return
 
         for reader in _attributes_always_used_by(code):
@@ -641,9 +633,6 @@ class Recording:
         We never access a path such as ``//server/share/a.csv`` in a string argument, since a
         website's visitor may have chosen the host. So a change of that file would go unnoticed.
         """
-        if not native_readers_among(self._strings.packages):
-            return
-
         # A path that Python itself has opened is an ordinary input.
         opened_paths = {slashed(read.name) for read in list(self._watch.read.values())}
         for parameter, value in self._strings.arguments.items():
@@ -652,21 +641,6 @@ class Recording:
                     f"its argument {parameter} has a network path, which cannot be checked",
                     "Pass a Path or use a drive letter, unless the file never changes",
                     name=f"network:{parameter}",
-                )
-
-    def _find_native_existence_tests(self) -> Iterator[HiddenInput]:
-        """Yield a hidden input for each test for files that bypasses our wrappers.
-
-        On Windows, ``from os.path import exists`` gives a native function, which raises no event.
-        """
-        for value in self._strings.variable_values:
-            if type(value) is BuiltinFunctionType and value in NATIVE_TESTS:
-                name = NATIVE_TESTS[value]
-                watched_call = f"os.path.{name}(...)"
-                yield HiddenInput(
-                    f"it calls {name}, and tiercluster cannot see which files that looks for",
-                    f"Write {watched_call} instead, or list those files in depends_on=",
-                    name=f"reader:{name}",
                 )
 
     def _has_possible_source(self) -> bool:
@@ -699,58 +673,35 @@ class Recording:
         """Make the result depend on the files that are named inside its input files.
 
         For example, the function reads ``config.yaml``, and passes a path from there to Polars.
-        This matters only if native code or another process may read files without Python reporting
-        it.
         """
-        if not self._rules.may_read_unseen:
-            return
-
         # A file that is found may name further files, so repeat this until no new one turns up.
         searched = set[str]()
         while unsearched := self._rules.text_files(without=searched):
             searched.update(unsearched)
-            for path, name in unsearched.items():
-                self._add_files_named_in(path, name)
+            for path, spelling in unsearched.items():
+                is_read_natively = path not in self._watch.read
+                names = find_paths_named_in(
+                    path,
+                    os_path.dirname(spelling),
+                    is_settings=self._is_users_settings_file(path),
+                    is_read_natively=is_read_natively,
+                )
+                if len(names) > files.MAX_FILES:
+                    self._watch.is_incomplete = True
 
-    def _add_files_named_in(self, path: str, name: str) -> None:
-        """Make the result depend on the files that a text file names.
+                # Leave out the file's own name. If ``index.txt`` lists all files in its folder, the
+                # function would seem to have picked that file from the list, and to need no others.
+                other_names = [name for name in names if self._path_of(name) != path]
 
-        Args:
-            path: The text file's absolute path.
-            name: The same path as the function has spelled it, which may be relative.
-        """
-        is_read_natively = path not in self._watch.read
-        names = find_paths_named_in(
-            path,
-            os_path.dirname(name),
-            is_settings=self._is_users_settings_file(path),
-            is_read_natively=is_read_natively,
-        )
-        if len(names) > files.MAX_FILES:
-            self._watch.is_incomplete = True
+                # If native code has read the text file, assume that it has followed all its names.
+                self._rules.add_indirectly_named(other_names, are_all_read=is_read_natively)
 
-        # If native code has read the text file, assume that it has followed all the names in it.
-        other_names = self._without_own_name(names, path)
-        self._rules.add_indirectly_named(other_names, are_all_read=is_read_natively)
-
-    def _without_own_name(self, names: Iterable[str], text_file_path: str) -> list[str]:
-        """Remove a text file's own name from the names in it.
-
-        Say that ``index.txt`` lists all files in its folder. Since the function has opened it, the
-        function would seem to have picked that file from the list, and to need no others.
-        """
-        return [name for name in names if self._path_of(name) != text_file_path]
-
-    def _record_globals_named_in_files(self) -> None:
+    def _record_globals_named_in_files(self, find_globals: Callable[[str], Iterable[str]]) -> None:
         """Make the result depend on the globals that the queries in its input files name.
 
         For example, the function passes the text of ``report.sql`` to DuckDB, which takes the table
         in ``FROM sales`` from the global of that name.
         """
-        find_globals = self._strings.find_queried_globals
-        if find_globals is None:
-            return
-
         for path in self._rules.text_files(without=()):
             is_query_file = path.endswith(".sql") or self._is_users_settings_file(path)
             if is_query_file and path in self._watch.read:
@@ -767,14 +718,6 @@ class Recording:
         read = self._watch.read.get(path)
         is_opened_by_user = read is not None and read.caller is Caller.USER
         return is_opened_by_user or self._strings.mentions_file(path)
-
-
-def _project_unless_home(checker: InputChecker) -> str:
-    """Return the project's directory, whose files count as the user's data; empty if it is ``~``.
-
-    The home directory would also include what libraries have downloaded.
-    """
-    return "" if checker.project in user_home_prefixes() else checker.project
 
 
 def _attributes_always_used_by(code: CodeType) -> Iterator[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, Final
 
@@ -52,29 +52,27 @@ def contains_path(prefixes: frozenset[str], value: Any, buffers: Sequence[Piece]
         value: The result, whose strings are searched.
         buffers: Its serialized form, of which only samples are searched.
     """
-    if not prefixes or _is_numeric_array(value):
-        return False
-    return _has_path_in_strings(value, prefixes) or _has_path_in_bytes(buffers, prefixes)
-
-
-def _is_numeric_array(value: Any) -> bool:
     value_type: type = type(value)
-    return value_type is class_named("numpy:ndarray") and value.dtype.kind in _NUMBER_KINDS
+    is_numeric = value_type is class_named("numpy:ndarray") and value.dtype.kind in _NUMBER_KINDS
+    if not prefixes or is_numeric:
+        return False
 
-
-def _has_path_in_strings(value: Any, prefixes: frozenset[str]) -> bool:
     for text in strings_in(value):
         for prefix in prefixes:
             # The text may also be the directory itself, without the final slash.
             if prefix in text or text == prefix[:-1]:
                 return True
-    return False
 
-
-def _has_path_in_bytes(buffers: Sequence[Piece], prefixes: frozenset[str]) -> bool:
-    """Search a serialized result, to cover objects that `strings_in` cannot open, like tables."""
+    # To cover objects that `strings_in` cannot open, like tables, search about `SAMPLE_COUNT`
+    # evenly spaced sections of the buffers, or all of small ones.
     pattern = _encoded_pattern(prefixes)
-    return any(pattern.search(sample) for sample in _samples_of(buffers))
+    spacing = max(sum(map(len, buffers)) // SAMPLE_COUNT, SAMPLE_BYTES)
+    for buffer in views_for_sampling(buffers, spacing):
+        if not _holds_numbers(buffer):
+            for start in range(0, len(buffer), spacing):
+                if pattern.search(buffer[start : start + SAMPLE_BYTES]):
+                    return True
+    return False
 
 
 @lru_cache(MAX_CACHED_TRACES)
@@ -83,16 +81,6 @@ def _encoded_pattern(prefixes: frozenset[str]) -> re.Pattern[bytes]:
     as_file_names = [os.fsencode(prefix) for prefix in prefixes]
     as_numpy_strings = [prefix.encode("utf-32-le", "replace") for prefix in prefixes]
     return re.compile(b"|".join(map(re.escape, [*as_file_names, *as_numpy_strings])))
-
-
-def _samples_of(buffers: Sequence[Piece]) -> Iterator[memoryview]:
-    """Yield about `SAMPLE_COUNT` evenly spaced sections of the buffers, or all of small ones."""
-    total_bytes = sum(map(len, buffers))
-    spacing = max(total_bytes // SAMPLE_COUNT, SAMPLE_BYTES)
-    for buffer in views_for_sampling(buffers, spacing):
-        if not _holds_numbers(buffer):
-            for start in range(0, len(buffer), spacing):
-                yield buffer[start : start + SAMPLE_BYTES]
 
 
 def _holds_numbers(buffer: memoryview) -> bool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import partial
-from types import CodeType
 from typing import Any
 
 from tiercluster.memoize.code.origins import directories_of, innermost, module_name
@@ -30,29 +29,54 @@ def collect_call_strings(
     # These are the analyses of the function, and of any functions and classes in its arguments.
     analyses = call.reachable_code
     code_strings = {text for analysis in analyses for text in analysis.files.strings}
-    directories = _package_directories(analyses, code_strings)
-    patterns = _unexpanded_paths(call)
-    passed_values = (*extra_values, *(argument.value for argument in call.arguments))
+    passed_values = (*extra_values, *[argument.value for argument in call.arguments])
 
-    has_unknown_objects = any(map(_has_skipped_objects, analyses))
-    variable_values = _read_variables(analyses)
-    identities = _content_ids(call, variable_values)
+    # A path such as "~/data/*.csv" exists only once the code has expanded it.
+    patterns = {path for path in call.missing_paths if "*" in path or path.startswith("~")}
+
+    # The code may read the data files of its own modules, and of a package that a string names, as
+    # in `importlib.resources.files("shop")`.
+    directories = {path for analysis in analyses for path in analysis.files.module_directories}
+    for package in code_strings & sys.modules.keys():
+        directories.update(directories_of(package))
+
+    # Read the variables. Give each variable and argument a token that changes with its contents.
+    variable_values = []
+    identities: dict[int, Hashable] = {}
+    for analysis in {analysis.digest: analysis for analysis in analyses}.values():
+        for position, read_value in enumerate(analysis.files.getters):
+            value = read_value()
+            variable_values.append(value)
+            identities[id(value)] = analysis.digest, position
+    for hashed_arguments in call.hashed_arguments:
+        for argument, fingerprint in hashed_arguments:
+            identities[id(argument.value)] = fingerprint.digest
+
+    has_unknown_objects = False
+    runs_queries = False
+    for analysis in analyses:
+        if analysis.origin.tracking.hides_values or analysis.origin.large_packages:
+            has_unknown_objects = True
+        if analysis.names.query_runners:
+            runs_queries = True
+
+    functions = [each for analysis in analyses for each in analysis.definitions.functions]
     identifiers = {name for analysis in analyses for name in analysis.names.identifiers}
     submodules = {module for module in call.library_modules if "." in module}
 
     return CallStrings(
         # From the code:
         function_code=getattr(innermost(function), "__code__", None),
-        code_objects=_code_objects_in(analyses),
+        code_objects=[each.__code__ for each in functions],
         libraries=identifiers | submodules,
         packages=call.library_packages,
         has_unknown_objects=has_unknown_objects,
         identifiers={name for analysis in analyses for name in analysis.names.read},
         code_strings=code_strings | patterns,
         package_directories=directories,
-        find_queried_globals=_queried_globals_finder(analyses),
+        find_queried_globals=partial(_find_queried_globals, analyses) if runs_queries else None,
         # From the variables that the code reads:
-        variable_values=list(variable_values.values()),
+        variable_values=variable_values,
         identities=identities,
         variable_paths={path for analysis in analyses for path in analysis.files.paths},
         variable_strings={
@@ -64,56 +88,6 @@ def collect_call_strings(
         argument_strings={text for value in passed_values for text in strings_in(value)},
         argument_paths=call.paths,
     )
-
-
-def _unexpanded_paths(call: Call) -> set[str]:
-    """Return the paths such as "~/data/*.csv", which exist only once the code has expanded them."""
-    return {path for path in call.missing_paths if "*" in path or path.startswith("~")}
-
-
-def _code_objects_in(analyses: Sequence[Reach]) -> list[CodeType]:
-    return [
-        function.__code__ for analysis in analyses for function in analysis.definitions.functions
-    ]
-
-
-def _package_directories(analyses: Sequence[Reach], code_strings: set[str]) -> set[str]:
-    """Return the directories of the modules and packages whose data files the code may read."""
-    directories = {path for analysis in analyses for path in analysis.files.module_directories}
-
-    # A string may name a package, as in `importlib.resources.files("shop")`.
-    for package in code_strings & sys.modules.keys():
-        directories.update(directories_of(package))
-    return directories
-
-
-def _has_skipped_objects(analysis: Reach) -> bool:
-    """Return whether the user's options, or the size of a package, hide objects from analysis."""
-    return bool(analysis.origin.tracking.hides_values or analysis.origin.large_packages)
-
-
-def _read_variables(analyses: Sequence[Reach]) -> dict[Hashable, Any]:
-    """Return the value of each variable, by the hash of its analysis and its position there."""
-    return {
-        (analysis.digest, position): read_value()
-        for analysis in analyses
-        for position, read_value in enumerate(analysis.files.getters)
-    }
-
-
-def _content_ids(call: Call, variable_values: dict[Hashable, Any]) -> dict[int, Hashable]:
-    """Map the `id` of each variable and argument to a token that changes with its contents."""
-    tokens = {id(value): token for token, value in variable_values.items()}
-    for hashed_arguments in call.hashed_arguments:
-        for argument, fingerprint in hashed_arguments:
-            tokens[id(argument.value)] = fingerprint.digest
-    return tokens
-
-
-def _queried_globals_finder(analyses: Sequence[Reach]) -> Callable[[str], Iterator[str]] | None:
-    """Return a function that finds the globals in a query. None if the code runs no queries."""
-    runs_queries = any(analysis.names.query_runners for analysis in analyses)
-    return partial(_find_queried_globals, analyses) if runs_queries else None
 
 
 def _find_queried_globals(analyses: Sequence[Reach], query: str) -> Iterator[str]:
