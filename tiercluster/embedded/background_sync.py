@@ -59,7 +59,8 @@ class BackgroundSync:
     def add(self, folders: CacheFolders, manifests: Sequence[Manifest]) -> None:
         """Have the latest commit synced soon, together with the files of these large values."""
         now = monotonic()
-        is_behind = any(now > write.committed_at + MAX_LAG_S for write in self._unsynced.copy())
+        oldest_at = min([write.committed_at for write in self._unsynced.copy()], default=now)
+        is_behind = now > oldest_at + MAX_LAG_S
         self._unsynced.add(_Write(folders, manifests, now))
         if is_behind:
             self._sync()

@@ -105,7 +105,13 @@ class EmbeddedConnection:
             self._size_limit.apply_once(engine, lock_timeout_s)
         handle_operation(engine, operation, lock_timeout_s)
         if isinstance(operation, StoreOp) and operation.may_sync_later:
-            self._sync_in_background(operation, lock_timeout_s)
+            # SQLite syncs its whole log before a checkpoint, in the thread of the call that causes
+            # it. Large batches fill the log quickly, and would spend a tenth of their time there.
+            is_large_batch = len(operation.keys) >= MIN_LARGE_BATCH_KEYS
+            is_persistent = max(operation.flags, default=0) >= PERSISTENT  # the highest bit
+            if is_large_batch or is_persistent:
+                folders = engine.folders(lock_timeout_s)
+                engine.background_sync.add(folders, _persistent_large_values(operation))
         operation.store_id = engine.store_id
 
         # Postpone the deadline by the time spent, so that the caller's next operation has time too.
@@ -113,14 +119,6 @@ class EmbeddedConnection:
         operation.until += operation.extra_time_s
 
         self._counts.calls += operation.calls
-
-    def _sync_in_background(self, write: StoreOp, timeout_s: float) -> None:
-        # SQLite syncs its whole log before a checkpoint, in the thread of the call that causes it.
-        # Large batches fill the log quickly, and would spend a tenth of their time waiting there.
-        is_large_batch = len(write.keys) >= MIN_LARGE_BATCH_KEYS
-        if is_large_batch or any(flags & PERSISTENT for flags in write.flags):
-            folders = self._engine.folders(timeout_s)
-            self._engine.background_sync.add(folders, _persistent_large_values(write))
 
     def counts(self) -> Counts:
         return copy(self._counts)

@@ -101,7 +101,11 @@ class CacheFolders:
         if self._is_locked:
             return function()
 
-        descriptor = self._open_lock_file().descriptor
+        # If a cleaner has removed the lock file, other processes use a new one.
+        if self._lock_file is None or self._lock_file.stat().st_nlink == 0:
+            self._lock_file = OpenFile(self._root / "lock")
+
+        descriptor = self._lock_file.descriptor
         release = file_locks.releaser(descriptor)
         try:
             if not file_locks.try_exclusive(descriptor):
@@ -112,12 +116,6 @@ class CacheFolders:
             # Python runs no signal handler before this call, so Ctrl-C cannot leave the lock held.
             self._is_locked = False
             release()
-
-    def _open_lock_file(self) -> OpenFile:
-        """Return the open lock file. If a cleaner has removed it, other processes use a new one."""
-        if self._lock_file is None or self._lock_file.stat().st_nlink == 0:
-            self._lock_file = OpenFile(self._root / "lock")
-        return self._lock_file
 
     # --- links ----------------------------------------------------------------------------------
 

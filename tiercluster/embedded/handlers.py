@@ -270,7 +270,15 @@ def _store_batch(operation: StoreOp, batch: slice, transaction: Transaction) -> 
     Returns:
         The new version of each key, or 0 if its condition did not hold.
     """
-    requested = _entries_in(operation, batch, transaction)
+    keys = operation.keys[batch]
+    if operation.ttls:
+        expiries = [transaction.expiry_time(ttl_s) for ttl_s in operation.ttls[batch]]
+    else:
+        expiries = [transaction.expiry_time(operation.ttl)] * len(keys)
+    requested = NewEntries(
+        keys, operation.datas[batch], operation.flags[batch], expiries, operation.attachments[batch]
+    )
+
     attachment_keys = [attachment.key for attachment in requested.attachments]
     headers_by_key = transaction.find_unexpired([*requested.keys, *attachment_keys])
     old_headers = list(map(headers_by_key.get, requested.keys))
@@ -304,18 +312,6 @@ def _store_batch(operation: StoreOp, batch: slice, transaction: Transaction) -> 
 
     unused_versions = iter(new_versions)
     return [next(unused_versions) if is_met else 0 for is_met in conditions]
-
-
-def _entries_in(operation: StoreOp, batch: slice, transaction: Transaction) -> NewEntries:
-    """Return the entries that a slice of a write asks for."""
-    keys = operation.keys[batch]
-    if operation.ttls:
-        expiries = [transaction.expiry_time(ttl_s) for ttl_s in operation.ttls[batch]]
-    else:
-        expiries = [transaction.expiry_time(operation.ttl)] * len(keys)
-
-    values = operation.datas[batch]
-    return NewEntries(keys, values, operation.flags[batch], expiries, operation.attachments[batch])
 
 
 def _check_conditions(

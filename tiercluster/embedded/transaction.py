@@ -123,9 +123,26 @@ class Transaction:
         # KeyboardInterrupt cannot skip that and leave the transaction open.
         with database.sql as sql:
             sql.execute("BEGIN IMMEDIATE")
-            self._load_state()
-            self._take_known_headers()
-            self._write_pending_hits()
+            state = database.read_state()
+            self.state = state
+            self.now = state.time
+
+            # Take over the headers that this process knows, unless another has committed since.
+            # They go back only after the commit, so a transaction that fails forgets them.
+            known, database.known_headers = database.known_headers, {}
+            are_current = database.known_at_commit == state.commit_number
+            self._known_headers = known if are_current and len(known) <= MAX_KNOWN_HEADERS else {}
+            state.commit_number += 1
+
+            # Versions follow the wall clock, so that a new database never reuses the versions of a
+            # lost one. Callers may still hold those for a compare-and-set.
+            unix_microseconds = int(state.unix_time * 1e6)
+            state.last_version = max(state.last_version, unix_microseconds)
+
+            database.flush_hits_at = inf
+            if database.pending_hits:
+                self._write_pending_hits()
+
             result = make_changes(self)
             self._write_collected_changes()
             sql.execute("UPDATE state SET packed = ?", (bytearray(self.state.pack()),))
@@ -141,28 +158,6 @@ class Transaction:
         if not database.is_synced(self.state.last_removal_commit):
             self.needs_sync = True
         return result
-
-    def _load_state(self) -> None:
-        """Read the cache's global state, and advance its counters for this commit."""
-        state = self.database.read_state()
-        self.state = state
-        self.now = state.time
-        state.commit_number += 1
-
-        # Versions follow the wall clock, so that a new database never reuses the versions of a lost
-        # one. Callers may still hold those for a compare-and-set.
-        unix_microseconds = int(state.unix_time * 1e6)
-        state.last_version = max(state.last_version, unix_microseconds)
-
-    def _take_known_headers(self) -> None:
-        """Take over the headers that this process knows, unless another has committed since.
-
-        They go back only after the commit, so a transaction that fails forgets them.
-        """
-        database = self.database
-        known, database.known_headers = database.known_headers, {}
-        are_current = database.known_at_commit == self.state.commit_number - 1
-        self._known_headers = known if are_current and len(known) <= MAX_KNOWN_HEADERS else {}
 
     def find_unexpired(self, keys: Sequence[bytes]) -> dict[bytes, EntryHeader]:
         """Return the headers of these keys' unexpired entries, and remove the expired entries."""
@@ -265,7 +260,9 @@ class Transaction:
 
         keys, values, flags, expiries, attachments = entries
         file_ids, file_sizes = self._count_files(entries)
-        bodies = self._compress_where_worthwhile(values)
+        bodies = values
+        if max(map(len, values)) >= MIN_BYTES_TO_COMPRESS:
+            bodies = [self._compress_if_worthwhile(value) for value in values]
         disk_sizes = list(map(add, self._count_rows(keys, bodies), file_sizes))
 
         # Hot path: these are the fields of `EntryHeader`, as columns.
@@ -439,11 +436,6 @@ class Transaction:
         self._insert([attachment.key], _build_entry_rows([header], [attachment.value]))
         self.state.written_bytes += sum(self._count_rows([attachment.key], [attachment.value]))
 
-    def _compress_where_worthwhile(self, values: Sequence[bytes]) -> Sequence[bytes]:
-        if max(map(len, values)) < MIN_BYTES_TO_COMPRESS:
-            return values
-        return [self._compress_if_worthwhile(value) for value in values]
-
     def _compress_if_worthwhile(self, value: bytes) -> bytes:
         """Return the value compressed, or unchanged if compression would save too little."""
         if len(value) < MIN_BYTES_TO_COMPRESS:
@@ -481,10 +473,17 @@ class Transaction:
                 self._add_rank_of_token(header, disk_bytes)
                 continue
 
+            # Take the computing time from the most exact source. A large value records it itself.
+            computing_time_s = cost_s
+            if header.file_bytes:
+                computing_time_s = unseal(header.value_prefix).metadata.cost_s
+            if not computing_time_s:
+                computing_time_s = COSTS_S[(header.flags & COST) >> COST_SHIFT]
+
             # Without jitter, values of equal cost would be evicted oldest first, and a loop over
             # slightly more values than the cache holds would never get a hit.
             jitter = xxh3_64_intdigest(key, header.version) % JITTER_STEPS / JITTER_STEPS
-            cost_per_byte = _computing_time_s(header, cost_s) / disk_bytes
+            cost_per_byte = computing_time_s / disk_bytes
             priority = state.base_priority + gain_of(cost_per_byte, hits=0, draw=jitter)
             if not is_internal:
                 state.newest_priority = priority
@@ -508,10 +507,6 @@ class Transaction:
         priority of the newest token.
         """
         database = self.database
-        database.flush_hits_at = inf
-        if not database.pending_hits:
-            return
-
         statement = f"""
             UPDATE ranks
             SET hits = min(hits + ?, {MAX_HITS}),
@@ -529,17 +524,13 @@ class Transaction:
         database.sql.executemany(statement, parameters)
         database.pending_hits.clear()
 
-    def _make_attachments_evictable(self) -> None:
+    def _make_attachments_evictable(self, owners: Sequence[EntryHeader]) -> None:
         """Give an eviction priority to the attachments of the entries that are being removed.
 
         An attachment is a small record about a cached function's result. It outlives the result for
         a while, so that it can explain why a later call misses. The smaller it is compared to the
         result, the longer it stays.
         """
-        owners = [header for header in self._removed_by_position.values() if header.has_attachment]
-        if not owners:
-            return
-
         # The attachment ranks above its owner by a bonus, which grows with the ratio of the sizes.
         # `priority`, `cost` and `bytes` are the owner's. `key` and `body` are the attachment's.
         attachment_bytes = f"({ROW_OVERHEAD_BYTES} + 2 * length(key) + length(body))"
@@ -565,11 +556,28 @@ class Transaction:
     def _write_collected_changes(self) -> None:
         """Run the SQL statements for the removals and insertions that were collected."""
         database = self.database
-        if self._new_entry_rows:
-            self._require_space_for_new_rows()
+
+        # The new rows must not take the last free space, which an eviction needs. A successful
+        # commit would not prove that they fit:
+        # 1. Another program fills the disk.
+        # 2. The rows fit into the write-ahead log, whose file is reused.
+        # 3. The next checkpoint must grow the database by them, and fails. So does any eviction.
+        # The reserve file covers that growth for a small transaction, which is therefore checked
+        # only if the disk is known to be nearly full.
+        is_large = self._new_row_bytes > BASE_RESERVE_BYTES // 2
+        if self._new_entry_rows and (is_large or database.is_disk_nearly_full):
+            database.folders.require_free_space(self._new_row_bytes if is_large else 0)
 
         if self._removed_by_position:
-            self._delete_removed_rows()
+            removed = self._removed_by_position
+            statement = "DELETE FROM entries WHERE position = ?"
+            if database.sql.executemany(statement, zip(removed)).rowcount != len(removed):
+                raise CorruptionError("an entry is missing from its table")
+
+            owners = [header for header in removed.values() if header.has_attachment]
+            if owners:
+                self._make_attachments_evictable(owners)  # This reads the ranks that go next.
+            database.sql.executemany("DELETE FROM ranks WHERE position = ?", self._removed_ranks)
 
         if self._new_entry_rows:
             database.sql.executemany(_INSERT_ENTRY, chain.from_iterable(self._new_entry_rows))
@@ -580,52 +588,11 @@ class Transaction:
                 self._new_rank_rows,
             )
 
-    def _require_space_for_new_rows(self) -> None:
-        """Raise OSError if the new rows would take the last free space, which an eviction needs.
-
-        A successful commit would not prove that they fit:
-
-        1. Another program fills the disk.
-        2. The rows fit into the write-ahead log, whose file is reused.
-        3. The next checkpoint must grow the database by them, and fails. So does any eviction.
-
-        The reserve file covers that growth for a small transaction, which is therefore checked only
-        if the disk is known to be nearly full.
-        """
-        is_large = self._new_row_bytes > BASE_RESERVE_BYTES // 2
-        if is_large or self.database.is_disk_nearly_full:
-            self.database.folders.require_free_space(self._new_row_bytes if is_large else 0)
-
-    def _delete_removed_rows(self) -> None:
-        """Delete the rows of the removed entries from both tables."""
-        sql = self.database.sql
-        positions = self._removed_by_position.keys()
-
-        cursor = sql.executemany("DELETE FROM entries WHERE position = ?", zip(positions))
-        if cursor.rowcount != len(positions):
-            raise CorruptionError("an entry is missing from its table")
-
-        self._make_attachments_evictable()  # This reads the ranks that are deleted next.
-        sql.executemany("DELETE FROM ranks WHERE position = ?", self._removed_ranks)
-
 
 def remove_damaged(keys: Sequence[bytes], transaction: Transaction) -> None:
     """Remove the entries of these keys, unless an intact value has been stored in the meantime."""
     for header in transaction.find_unexpired(keys).values():
         transaction.read_value(header)  # This removes the entry if its value is damaged.
-
-
-def _computing_time_s(header: EntryHeader, reported_cost_s: float) -> float:
-    """Return how long an entry's value took to compute, from the most exact source there is."""
-    if header.file_bytes:
-        exact_cost_s = unseal(header.value_prefix).metadata.cost_s  # A large value records it.
-    else:
-        exact_cost_s = reported_cost_s
-    if exact_cost_s:
-        return exact_cost_s
-
-    cost_class = (header.flags & COST) >> COST_SHIFT
-    return COSTS_S[cost_class]
 
 
 def _build_entry_rows(
