@@ -308,7 +308,7 @@ class CachedCalls:
             has_previews=self._caching.previews,
             hidden_types=tuple(self.tracking.hash_by),
         )
-        decorated = Decorated(self._function, self._caching, context, self._log)
+        decorated = Decorated(self._function, self._caching.allows, context, self._log)
         return Computing(decorated, self._lock, self._stored_ttl_s)
 
     # --- a call -----------------------------------------------------------------------------------
@@ -528,10 +528,6 @@ class CachedCalls:
         """Return the call for these arguments, with its complete key."""
         return (yield from complete_key(self._keys, self._keys.scheme.call(args, kwargs)))
 
-    def _add_lazy_imports_to_key(self, call: Call) -> Procedure[Call]:
-        """Extend the key by the modules that an earlier run imported inside the function."""
-        return repeat_earlier_imports(self._keys, self._catalog, call)
-
     def _try_adding_files_to_key(self, call: Call) -> Procedure[bool]:
         """Add the files and URLs to the key; False if one cannot be checked."""
         completed = yield from self._try_deriving_key(complete_key(self._keys, call))
@@ -603,7 +599,8 @@ class CachedCalls:
         # If the function imports modules in its body, its result's key includes their code. The
         # lookup of a later variant has that key already.
         if call.variant == 0:
-            extended = yield from self._try_deriving_key(self._add_lazy_imports_to_key(call))
+            add_imports = repeat_earlier_imports(self._keys, self._catalog, call)
+            extended = yield from self._try_deriving_key(add_imports)
             if extended is not None and extended.key != call.key:
                 record_files(extended.keyed_paths)
                 return (yield from self._get_or_compute(extended, started_at))
@@ -691,31 +688,22 @@ class CachedCalls:
     def _refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str) -> Procedure[Any]:
         """Run the function and replace its cached result, or just delete that if caching is off."""
         if mode == switches.OFF:
-            return (yield from self._invalidate_and_run_uncached(args, kwargs))
+            call = None
+        else:
+            call = yield from self._try_deriving_key(self._derive_call(args, kwargs))
+        if call is None:  # the new result cannot be stored
+            yield from self.invalidate(args, kwargs)
+            return (yield from self._run_uncached(args, kwargs))
 
-        derive_key = self._derive_call(args, kwargs)
-        call = yield from self._try_deriving_key(derive_key)
-        if call is None:  # these arguments have no key, so the new result cannot be stored
-            return (yield from self._invalidate_and_run_uncached(args, kwargs))
-
-        yield from self._report_to_cached_caller(call)
-
-        # A default key changes with the code, so results of older code may exist under other keys.
-        # A key from ``key=`` stays the same.
-        return (yield from self._recompute(call, delete_other_versions=has_default_key(call)))
-
-    def _report_to_cached_caller(self, call: Call) -> Procedure[None]:
-        """If a cached function is making this call, make its result depend on the call's inputs."""
+        # If a cached function is making this call, its result depends on the call's inputs.
         record_files(call.keyed_paths)
         outer_run = current_inheritance()
         if outer_run is not None:
             yield from self._pass_dependencies_to(outer_run, [call])
 
-    def _invalidate_and_run_uncached(
-        self, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> Procedure[Any]:
-        yield from self.invalidate(args, kwargs)
-        return (yield from self._run_uncached(args, kwargs))
+        # A default key changes with the code, so results of older code may exist under other keys.
+        # A key from ``key=`` stays the same.
+        return (yield from self._recompute(call, delete_other_versions=has_default_key(call)))
 
     def _recompute(self, call: Call, *, delete_other_versions: bool = False) -> Procedure[Any]:
         """Run the function for a refresh, and replace the call's cached result.
@@ -724,7 +712,8 @@ class CachedCalls:
             call: The call to refresh.
             delete_other_versions: Also delete the results of other versions of the code.
         """
-        call_with_imports = yield from self._try_deriving_key(self._add_lazy_imports_to_key(call))
+        add_imports = repeat_earlier_imports(self._keys, self._catalog, call)
+        call_with_imports = yield from self._try_deriving_key(add_imports)
         if call_with_imports is not None:
             call = call_with_imports
 
@@ -736,7 +725,7 @@ class CachedCalls:
         yield from self._invalidate_under_former_names(call.args, call.kwargs)
 
         arguments_prefix = call.group_prefix  # All keys for these arguments begin with this.
-        _, outcome = yield from self._computing.overwrite(call)
+        outcome = yield from self._computing.overwrite(call)
         yield from self._delete_unreplaced([call], [outcome])
 
         # Another caller may have stored an outdated result first, under any key with that prefix.
@@ -822,16 +811,11 @@ class CachedCalls:
             return (yield from self._delete_keys([custom_key], call_ids=[custom_key]))
         except NoKey as error:
             yield from self._report_missing_key(error)
-            yield from self._invalidate_callers_of_keyless_calls()
+
+            # A call without a key has no result of its own, but a cached caller may have one.
+            invalidate_callers = self._call_tags.invalidate(self._api, calls=[])
+            yield from self._api.errors.or_miss(invalidate_callers, fallback=None)
             return False
-
-    def _invalidate_callers_of_keyless_calls(self) -> Procedure[None]:
-        """Invalidate the cached functions that have called this one with unhashable arguments.
-
-        Such a call has no result of its own to delete, but its caller may have one.
-        """
-        invalidate_callers = self._call_tags.invalidate(self._api, calls=[])
-        yield from self._api.errors.or_miss(invalidate_callers, fallback=None)
 
     def _delete_all_versions(
         self, key_prefix: str, except_key: Key = "", *, invalidate_callers: bool = False
@@ -937,7 +921,7 @@ class CachedCalls:
 
         try:
             call = yield from self._derive_call(args, kwargs)
-            call = yield from self._add_lazy_imports_to_key(call)
+            call = yield from repeat_earlier_imports(self._keys, self._catalog, call)
         except (UncheckableInput, SerializationError) as error:
             return self._explainer.explanation("bypassed", why_uncached(error))
 
@@ -1010,9 +994,9 @@ class CachedCalls:
         )
         functions = [self] if may_have_other_keys else []
         if not self._stale_s:  # a result under a former name would never be renewed
-            functions += self._as_previously_named(
-                (yield from self._former_names.find_after_miss())
-            )
+            former_names = yield from self._former_names.find_after_miss()
+            if former_names:
+                functions += self._as_previously_named(former_names)
         return functions
 
     def _derive_and_read(
@@ -1024,7 +1008,7 @@ class CachedCalls:
         call = self._keys.scheme.in_variant(missed, 0)
         if not is_own_call:
             call = yield from self._derive_call(missed.args, missed.kwargs)
-            call = yield from self._add_lazy_imports_to_key(call)
+            call = yield from repeat_earlier_imports(self._keys, self._catalog, call)
 
         stored = yield from self._read_own_or_kept(call, started_at)
         if stored is None and call.modules_to_import:
@@ -1115,8 +1099,8 @@ class CachedCalls:
 
         # An upgrade or a new secret is announced at any cost, since nobody has edited anything.
         refusals = self._trust.explain_refusals(missed)
-        is_upgrade = any(refusal.is_upgrade for refusal in refusals)
-        is_announced = yield from self._history.announce(missed[0], at_any_cost=is_upgrade)
+        upgrades = [refusal for refusal in refusals if refusal.is_upgrade]
+        is_announced = yield from self._history.announce(missed[0], at_any_cost=bool(upgrades))
 
         for refusal in refusals:
             if not (refusal.is_upgrade and is_announced):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tiercluster.common.clock import monotonic
 from tiercluster.common.stopwatch import Stopwatch
@@ -29,17 +29,18 @@ from .results import CacheFill, RunResults, Storable, StoreContext
 from .runs import begin_run
 from .single_flight import LockState
 
-if TYPE_CHECKING:
-    from .cached_calls import Caching
-
 INPUTS_CHANGED: Final = "its inputs changed between the cache lookup and the start of the function"
 
 
 class Decorated(NamedTuple):
-    """The objects that all calls of one cached function share."""
+    """The objects that all calls of one cached function share.
+
+    Attributes:
+        allows: Whether the decorator's options allow caching a result.
+    """
 
     function: Callable[..., Any]
-    caching: Caching
+    allows: Callable[[Any], bool]
     context: StoreContext
     log: CallLog
 
@@ -116,11 +117,6 @@ class CallLoader:
             yield from self._decorated.log.miss(self.call, self._context.explainer)
 
         # `CacheFill` handles batches, and takes this call as a batch of one.
-        def run_function(metadata_per_call: Sequence[Metadata | None]) -> Procedure[RunResults]:
-            (metadata,) = metadata_per_call
-            result = yield from self._run_function(lock_state, metadata)
-            return [result]
-
         fill = CacheFill(
             self._context,
             calls=[self.call],
@@ -129,7 +125,7 @@ class CallLoader:
             existing_claims=[self._claim] if self._claim else [],
             mode=self._mode,
         )
-        (outcome,) = yield from fill.run(run_function)
+        (outcome,) = yield from fill.run(partial(self._run_function, lock_state))
         return outcome
 
     def can_prepare(self) -> Procedure[bool]:
@@ -161,13 +157,11 @@ class CallLoader:
         return True
 
     def _run_function(
-        self, lock_state: LockState, metadata: Metadata | None
-    ) -> Procedure[Storable | Outcome]:
-        """Run the function, and return its result with the metadata to store.
+        self, lock_state: LockState, metadata_per_call: Sequence[Metadata | None]
+    ) -> Procedure[RunResults]:
+        """Run the function, as the `Computation` for a batch of one call."""
+        (metadata,) = metadata_per_call  # None if the cluster has failed before the run
 
-        If the result must not be stored, return an `Outcome` with the reason instead. ``metadata``
-        is None if the cluster has failed before the run.
-        """
         # Another thread or task may have changed an argument since the key was derived. A default
         # key is verified after the run anyway, so it needs this check only after a wait for another
         # caller. An argument could be changed during that wait, and changed back during the run.
@@ -187,14 +181,14 @@ class CallLoader:
         call.run_times = elapsed_s, busy_s  # `PayoffMonitor` reads them when the call has ended
 
         if metadata is None:
-            return Outcome(value, Status.UNPREPARED)
+            return [Outcome(value, Status.UNPREPARED)]
         if not was_key_valid_at_start:
-            return Outcome(value, Status.NOT_STORED, INPUTS_CHANGED)
+            return [Outcome(value, Status.NOT_STORED, INPUTS_CHANGED)]
         reason = reason_not_to_store(self._decorated, value)
         if reason is not None:
             if reason != EXCLUDED:  # which the user has asked for
                 yield from self._catalog.record_uncached_call(reason)
-            return Outcome(value, Status.NOT_STORED, reason)
+            return [Outcome(value, Status.NOT_STORED, reason)]
 
         # Check that the key still describes the inputs, and extend it by any modules that the run
         # has imported. Then list the other inputs, for later hits to check.
@@ -207,10 +201,10 @@ class CallLoader:
             (trace,) = yield from run.build_traces(call_after_run, value)
         except TierclusterError as error:
             reason = yield from self._context.report_refusal(error)
-            return Outcome(value, Status.NOT_STORED, reason)
+            return [Outcome(value, Status.NOT_STORED, reason)]
 
         metadata = metadata._replace(cost_s=elapsed_s, busy_s=busy_s, trace=trace)
-        return Storable(value, call_after_run, metadata)
+        return [Storable(value, call_after_run, metadata)]
 
 
 def stopwatch_for_run(hashing_s: float) -> Stopwatch:
@@ -229,6 +223,6 @@ def reason_not_to_store(decorated: Decorated, value: Any) -> str | None:
         decorated.context.keys.caveats.add(caveat)
         return "it returns a coroutine"
 
-    if not decorated.caching.allows(value):
+    if not decorated.allows(value):
         return EXCLUDED
     return None

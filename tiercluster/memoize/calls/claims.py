@@ -534,6 +534,10 @@ def group_into_requests(entries: Sequence[Entry]) -> Iterator[list[int]]:
     An entry may come with a record, which describes the result in listings. In one request, either
     all entries have a record or none has. Each large entry gets a request of its own.
     """
+    if len(entries) == 1:  # as for any call that is not batched
+        yield [0]
+        return
+
     with_record = []
     without_record = []
     large = []
@@ -618,11 +622,32 @@ def store(
         yield from _store_large(api, first, ttl_s, may_sync_later=may_sync_later)
         return
 
-    write = _build_result_write(entries, ttl_s)
+    claims, datas, flags, records = zip(*entries, strict=True)
+    write = FillOp(Mode.CAS, _keys_of(claims), datas, bytes(flags), ttl_s)
+    write.each_expected = [claim.version for claim in claims]
+    write.attachments = [record for record in records if record is not None]
     write.cost_s = cost_s
     write.may_sync_later = may_sync_later
     write.may_return_early = may_suspend
-    yield from _send_results(write, [entry.claim for entry in entries])
+
+    have_all_nodes_answered = False
+    try:
+        yield from _carry_out(write)
+        have_all_nodes_answered = True
+    finally:
+        # Even if one node fails, the others may have stored their entries. The version of an entry
+        # that was not written is 0, which may also mean that its node has not answered.
+        stored = State.STORED  # Hot path: looking up a member of an enum is slow.
+        for claim, new_version in zip(claims, write.versions, strict=True):
+            if new_version == UNSTORED:  # there was no room; the claim stays valid for another try
+                continue
+            if new_version != 0:
+                claim.state = stored
+            elif have_all_nodes_answered:
+                claim.state = State.REJECTED
+
+    if UNSTORED in write.versions:
+        raise no_room_error()
 
 
 def _store_large(
@@ -642,49 +667,6 @@ def _store_large(
         may_sync_later=may_sync_later,
     )
     claim.state = State.STORED if new_version else State.REJECTED
-
-
-def _build_result_write(entries: Sequence[Entry], ttl_s: float | None) -> FillOp:
-    """Return a write that stores each result only if its key still has the claimed version."""
-    claims, datas, flags, records = zip(*entries, strict=True)
-    write = FillOp(Mode.CAS, _keys_of(claims), datas, bytes(flags), ttl_s)
-    write.each_expected = [claim.version for claim in claims]
-    write.attachments = [record for record in records if record is not None]
-    return write
-
-
-def _send_results(write: FillOp, claims: Sequence[Claim]) -> Procedure[None]:
-    """Send a write of results, and mark each of their claims as stored or rejected."""
-    have_all_nodes_answered = False
-    try:
-        yield from _carry_out(write)
-        have_all_nodes_answered = True
-    finally:
-        # Even if one node fails, the others may have stored their entries.
-        _record_store_outcomes(claims, write.versions, is_final=have_all_nodes_answered)
-
-    if UNSTORED in write.versions:
-        raise no_room_error()
-
-
-def _record_store_outcomes(
-    claims: Sequence[Claim], new_versions: Sequence[int], *, is_final: bool
-) -> None:
-    """Mark each claim as stored or rejected, according to the reply to a write.
-
-    Args:
-        claims: The claims whose results were sent.
-        new_versions: The version of each new entry; 0 if it was not written.
-        is_final: Whether all nodes have answered. If not, a 0 may only mean that none came.
-    """
-    stored = State.STORED  # Hot path: looking up a member of an enum is slow.
-    for claim, new_version in zip(claims, new_versions, strict=True):
-        if new_version == UNSTORED:  # there was no room; the claim stays valid for another try
-            continue
-        if new_version != 0:
-            claim.state = stored
-        elif is_final:
-            claim.state = State.REJECTED
 
 
 # --- withdrawing claims ---------------------------------------------------------------------------

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from tiercluster.calls.locks import CacheLock
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize import switches
 from tiercluster.memoize.keys.call import Call
@@ -30,7 +29,7 @@ from .single_flight import (
 class Computing:
     """Runs one cached function under the right lock, and stores its results.
 
-    Each method returns the outcome together with the call, whose key may have changed meanwhile.
+    A miss or a renewal returns the call too, because its key may have changed meanwhile.
 
     Args:
         decorated: The function, and the objects that all its calls share.
@@ -64,14 +63,13 @@ class Computing:
             yield from claims.withdraw([claim])
         return loader.call, outcome
 
-    def overwrite(self, call: Call) -> Procedure[tuple[Call, Outcome]]:
+    def overwrite(self, call: Call) -> Procedure[Outcome]:
         """Run the function for a refresh, without any lock, and store its result."""
         self.decorated.log.replacement(call, "bypassed: a refresh was requested")
         loader = CallLoader(
             self.decorated, call, self._ttl_s, None, switches.REFRESH, is_miss=False
         )
-        outcome = yield from loader.compute_and_store(LockState())
-        return loader.call, outcome
+        return loader.compute_and_store(LockState())
 
     def renew(self, call: Call, stale: ResultWithTtl) -> Procedure[tuple[Call, Outcome]]:
         """Replace a result that is past its TTL, and count the call as a hit or a miss."""
@@ -84,55 +82,40 @@ class Computing:
 
         This never waits for the lock. A caller that does not get it returns the cached result.
         """
+        api = self._api
         lock = self._lock or RENEWED_LOCK
-        cache_lock, lock_state = lock.new_attempt(self._api, loader.encoded_key)
+        cache_lock, lock_state = lock.new_attempt(api, loader.encoded_key)
         try:
-            return (yield from self._renew_if_lock_is_free(stale, loader, cache_lock, lock_state))
+            is_granted = yield from api.errors.best_effort(
+                cache_lock.acquire(), fallback=0, consequence="the cached value was returned"
+            )
+            if not is_granted:
+                return Outcome(stale.value, Status.ALREADY_CACHED)
+
+            # The lock's previous holder may have just renewed the result, which lengthens its TTL.
+            read = read_with_ttl(api, api.space.encode_key(loader.call.key), api.fetch)
+            current = yield from api.errors.or_recompute(read)
+            if current is not None and current.ttl_s > stale.ttl_s:
+                outcome = Outcome(current.value, Status.ALREADY_CACHED)
+            else:
+                reason = "expired: this caller renews the stale result"
+                self.decorated.log.replacement(loader.call, reason)
+                outcome = yield from loader.compute_and_store(lock_state)
+
+            with suppress(TierclusterError):  # the background thread retries the release
+                yield from cache_lock.release()
+            return outcome
         except Exception:
-            yield from self._keep_lock_after_failure(cache_lock, loader.encoded_key, lock.ttl_s)
+            # Keep the lock until it expires. Other callers then keep using the cached result,
+            # instead of each running a failing function.
+            cache_lock.let_expire()
+
+            # With ``lock=``, a caller that misses waits for the lock's holder. If the result
+            # expires meanwhile, it would wait for us in vain, so leave a marker of our failure.
+            if self._lock:
+                with suppress(TierclusterError):
+                    yield from mark_failure(api, loader.encoded_key, cache_lock, lock.ttl_s)
             raise
         except BaseException:  # cancelled: nothing is wrong with the function
             cache_lock.give_up()
             raise
-
-    def _renew_if_lock_is_free(
-        self, stale: ResultWithTtl, loader: CallLoader, cache_lock: CacheLock, lock_state: LockState
-    ) -> Procedure[Outcome]:
-        """Take the lock, recompute and release it. If it is not granted, keep the stale result."""
-        is_granted = yield from self._api.errors.best_effort(
-            cache_lock.acquire(), fallback=0, consequence="the cached value was returned"
-        )
-        if not is_granted:
-            return Outcome(stale.value, Status.ALREADY_CACHED)
-
-        outcome = yield from self._renew_under_lock(stale, loader, lock_state)
-        with suppress(TierclusterError):  # the background thread retries the release
-            yield from cache_lock.release()
-        return outcome
-
-    def _keep_lock_after_failure(
-        self, cache_lock: CacheLock, encoded_key: bytes, lock_ttl_s: float
-    ) -> Procedure[None]:
-        """After a failed renewal, keep its lock until that expires.
-
-        Other callers then keep using the cached result, instead of each running a failing function.
-        """
-        cache_lock.let_expire()
-
-        # With ``lock=``, a caller that misses waits for the lock's holder. If the result expires
-        # meanwhile, it would wait for us in vain, so leave a marker of our failure.
-        if self._lock:
-            with suppress(TierclusterError):
-                yield from mark_failure(self._api, encoded_key, cache_lock, lock_ttl_s)
-
-    def _renew_under_lock(
-        self, stale: ResultWithTtl, loader: CallLoader, lock_state: LockState
-    ) -> Procedure[Outcome]:
-        """Recompute a stale result, unless the lock's previous holder has just renewed it."""
-        encoded_key = self._api.space.encode_key(loader.call.key)
-        read = read_with_ttl(self._api, encoded_key, self._api.fetch)
-        current = yield from self._api.errors.or_recompute(read)
-        if current is not None and current.ttl_s > stale.ttl_s:  # a longer TTL means a new result
-            return Outcome(current.value, Status.ALREADY_CACHED)
-        self.decorated.log.replacement(loader.call, "expired: this caller renews the stale result")
-        return (yield from loader.compute_and_store(lock_state))

@@ -99,7 +99,12 @@ class DrawDetector:
 
         # A run can depend on a generator without changing its state, as by ``random.getstate()``,
         # or through a hit of another cached function.
-        used_without_change = {*used_by_hits, *_generators_used_without_change(call)}
+        used_without_change = set(used_by_hits)
+        for code in call.reachable_code:
+            used_without_change |= {read.generator for read in code.random_use.state_reads}
+            for library in OPAQUE_GENERATORS.keys() & call.library_packages:
+                if not code.names.read.isdisjoint(OPAQUE_GENERATORS[library].samplers):
+                    used_without_change.add(library)
 
         for name, after in self._after.items():
             use = self._classify_use(call, name, used_without_change, used_network=used_network)
@@ -117,46 +122,26 @@ class DrawDetector:
         self, call: Call, generator: str, used_without_change: Set[str], *, used_network: bool
     ) -> _Use:
         """Say how the run has used one global random generator."""
-        if _is_seeded_by_function(call, generator):
+        seeded_first = call.reachable_code[0].seeded_generators  # by the cached function itself
+        if generator in seeded_first or generator.partition(".")[0] in seeded_first:
             return _Use.OWN_SEED
         if generator in used_without_change:
             return _Use.AFFECTS_RESULT
-        if not _has_moved(self._before.get(generator), self._after[generator]):
+
+        before = self._before.get(generator)  # None if the run has imported the module
+        after = self._after[generator]
+        has_moved = bool(after.state) if before is None else before.state != after.state
+        if not has_moved:
             return _Use.NONE
         if _is_only_for_pauses(call, generator, used_network):
             return _Use.PAUSES
         return _Use.AFFECTS_RESULT
 
 
-def _is_seeded_by_function(call: Call, generator: str) -> bool:
-    """Return whether the cached function begins by setting the seed of this generator."""
-    seeded = call.reachable_code[0].seeded_generators
-    package = generator.partition(".")[0]
-    return generator in seeded or package in seeded
-
-
 def _hash_of_state(snapshot: Snapshot | None) -> bytes:
     """Hash a generator's state. None stands for a generator that has not been imported yet."""
     digest = UNSEEDED if snapshot is None else snapshot.digest()
     return digest[:STATE_BYTES]
-
-
-def _has_moved(before: Snapshot | None, after: Snapshot) -> bool:
-    """Return whether a run may have drawn from a generator, judging by its states."""
-    if before is None:  # The run has imported the module.
-        return bool(after.state)
-    return before.state != after.state
-
-
-def _generators_used_without_change(call: Call) -> set[str]:
-    """Return the generators that the code may use although their snapshots stay equal."""
-    names = {read.generator for code in call.reachable_code for read in code.random_use.state_reads}
-
-    for library in OPAQUE_GENERATORS.keys() & call.library_packages:
-        samplers = OPAQUE_GENERATORS[library].samplers
-        if any(not code.names.read.isdisjoint(samplers) for code in call.reachable_code):
-            names.add(library)
-    return names
 
 
 def _require_start_state(

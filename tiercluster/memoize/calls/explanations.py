@@ -112,6 +112,10 @@ class Explainer:
         Call this before the result is written. If the record's time were later than the result's, a
         result that has expired normally would seem to have vanished early.
         """
+        # Note the state of the result's tags, to tell later whether one was invalidated. The format
+        # is that of a stored value which has these tags, but no content.
+        tokens = in_envelope(b"", RAW, Metadata(metadata.tokens)) if metadata.tokens else NO_TOKENS
+
         return Record(
             namespace=self._api.space.name,
             function=self._keys.prefix.removesuffix(":"),
@@ -122,7 +126,7 @@ class Explainer:
             stored_at=time.time(),
             cost_s=metadata.cost_s,
             ttl_s=ttl_s,
-            tokens=_encode_tag_tokens(metadata),
+            tokens=tokens,
             inputs=shorten_digests(call.inputs),
             busy_s=metadata.busy_s,
             pattern=self._keys.pattern,
@@ -611,16 +615,6 @@ def _sort_for_comparison(records: Iterable[Record], python: str | None) -> list[
         return is_same_python, record.stored_at
 
     return sorted(records, key=preference, reverse=True)
-
-
-def _encode_tag_tokens(metadata: Metadata) -> bytes:
-    """Encode the current state of a result's tags, to tell later whether one was invalidated.
-
-    The format is that of a stored value which has these tags, but no content.
-    """
-    if not metadata.tokens:
-        return NO_TOKENS
-    return in_envelope(b"", RAW, Metadata(metadata.tokens))
 
 
 def _have_same_code_and_inputs(encoded_key: bytes, other_key: bytes) -> bool:

@@ -201,4 +201,5 @@ def _enclosing_flights() -> tuple[Flight, ...]:
     flights = _enclosing.get()
     for watch in active_watches()[:1]:
         flights += _flights_of_watch.get(watch, ())
-    return tuple(flight for flight in dict.fromkeys(flights) if flight.ending is None)
+    running = [flight for flight in dict.fromkeys(flights) if flight.ending is None]
+    return tuple(running)

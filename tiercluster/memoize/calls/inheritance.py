@@ -319,14 +319,10 @@ class Inheritance:
         if len(self._tokens) > room:
             yield from self._make_room(room)
 
-        if self._has_used_expired_result():
+        # With ``stale=``, our result may be served for that long after an inner result expires.
+        if self._expires_at + self._source.stale_s <= monotonic():
             self._report_expired_result()
         return tuple(self._tokens.items())[:room]
-
-    def _has_used_expired_result(self) -> bool:
-        # With ``stale=``, our result may be served for that long after an inner result expires.
-        usable_until = self._expires_at + self._source.stale_s
-        return usable_until <= monotonic()
 
     def _report_expired_result(self) -> None:
         function = self._first_function_to_expire

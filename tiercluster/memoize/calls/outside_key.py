@@ -29,25 +29,23 @@ _code_by_reach: WeakKeyDictionary[Reach, CodeInKey] = WeakKeyDictionary()
 
 def code_in_key(call: Call) -> CodeInKey:
     """Return the user's code that the key of a call covers."""
-    parts = [_code_in(reach) for reach in call.reachable_code]
+    parts = []
+    for reach in call.reachable_code:
+        if reach not in _code_by_reach:
+            symbols = reach.digests_by_symbol
+            packages = [each.name for each in symbols if each.kind is SymbolKind.PACKAGE_SOURCE]
+            functions = ids_of_functions(reach.definitions.functions)
+            _code_by_reach[reach] = CodeInKey(
+                functions=frozenset(functions), packages=frozenset(packages)
+            )
+        parts.append(_code_by_reach[reach])
+
     if len(parts) == 1:
         return parts[0]
     return CodeInKey(
         functions=frozenset(function for part in parts for function in part.functions),
         packages=frozenset(package for part in parts for package in part.packages),
     )
-
-
-def _code_in(reach: Reach) -> CodeInKey:
-    if reach not in _code_by_reach:
-        sources = [
-            each for each in reach.digests_by_symbol if each.kind is SymbolKind.PACKAGE_SOURCE
-        ]
-        _code_by_reach[reach] = CodeInKey(
-            functions=frozenset(ids_of_functions(reach.definitions.functions)),
-            packages=frozenset(symbol.name for symbol in sources),
-        )
-    return _code_by_reach[reach]
 
 
 def ids_of_functions(functions: Iterable[FunctionType]) -> Iterator[CodeId]:

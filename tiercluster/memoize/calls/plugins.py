@@ -291,27 +291,33 @@ class PluginInputs:
         Raises:
             SerializationError: A module's file was edited after the module was imported.
         """
-        extended_call = self._record_requested_code(call, items)
+        # Find the plugins that this run, or an earlier run of its code, has asked for by name.
+        plugins = set(_plugins_by_watch.get(self._watch, ()))
+        if not _plugins_of_earlier_runs.is_empty:
+            for code in call.reachable_code:
+                possible_libraries = code.names.read | code.names.identifiers
+                plugins |= _plugins_of_earlier_runs.recall(
+                    code.definitions.functions, possible_libraries
+                )
 
+        uses_other_library = any(map(is_library, call.library_packages - {"tiercluster"}))
+        if uses_other_library:
+            plugins |= _classes_named_by_strings(call, items)
+
+        # Any module may be loaded if the user's own code has a line like ``import_module(name)``.
+        extended_call = call
+        if plugins or call.computed_imports:
+            strings = collect_call_strings(self._keys.settings.function, call, items)
+            if call.computed_imports or _may_bring_new_code(plugins, strings):
+                extended_call = self._record_all_loaded_modules(call, plugins, strings)
+            else:
+                self._record_only_own_files(plugins)
+
+        # Add the code that has run although the key lacks it, such as a registered function.
         executed_plugins = self._find_executed_code(call)
         if not executed_plugins:
             return extended_call
         return self._extend_call(extended_call, self._record_executed_code(call, executed_plugins))
-
-    def _record_requested_code(self, call: Call, items: Sequence[Any]) -> Call:
-        """Record the plugins that were asked for by name, and return the call with their code."""
-        plugins = self._find_plugins(call) | _classes_named_by_strings(call, items)
-        if not (plugins or call.computed_imports):
-            return call
-
-        strings = collect_call_strings(self._keys.settings.function, call, items)
-
-        # Any module may be loaded if the user's own code has a line like ``import_module(name)``.
-        if call.computed_imports or _may_bring_new_code(plugins, strings):
-            return self._record_all_loaded_modules(call, plugins, strings)
-
-        self._record_only_own_files(plugins)
-        return call
 
     def _find_executed_code(self, call: Call) -> set[Plugin]:
         """Return the plugins for the code outside the key that this or an earlier run executed."""
@@ -384,18 +390,6 @@ class PluginInputs:
         globals_by_module = _find_loaded_code(plugins, call)
         self._record_loaded_code(call, plugins, globals_by_module)
         return self._follow_plugin_code(call, globals_by_module, strings)
-
-    def _find_plugins(self, call: Call) -> set[Plugin]:
-        """Return the plugins that this run requested, or that earlier runs of its code did."""
-        plugins = set(_plugins_by_watch.get(self._watch, ()))
-        if _plugins_of_earlier_runs.is_empty:
-            return plugins
-
-        for reachable_code in call.reachable_code:
-            functions = reachable_code.definitions.functions
-            possible_libraries = reachable_code.names.read | reachable_code.names.identifiers
-            plugins |= _plugins_of_earlier_runs.recall(functions, possible_libraries)
-        return plugins
 
     def _find_plugins_in_script(self, strings: CallStrings) -> set[Plugin]:
         """If the call mentions ``__main__``, return the script and what the call names in it."""
@@ -648,9 +642,6 @@ def _classes_named_by_strings(call: Call, items: Sequence[Any]) -> set[Plugin]:
     reveals that, so the key does not cover the class's code. Functions are not matched, because
     their names are too often ordinary words, such as "train".
     """
-    if not _uses_other_library(call):
-        return set()
-
     texts = _strings_in_arguments_and_code(call, items)
     classes_in_key = {id(cls) for code in call.reachable_code for cls in code.definitions.classes}
 
@@ -661,11 +652,6 @@ def _classes_named_by_strings(call: Call, items: Sequence[Any]) -> set[Plugin]:
             if _is_user_class(value) and id(value) not in classes_in_key:
                 classes.add(Definition(module=str(namespace.get("__name__")), name=name))
     return classes
-
-
-def _uses_other_library(call: Call) -> bool:
-    """Return whether a call uses any library besides tiercluster."""
-    return any(map(is_library, call.library_packages - {"tiercluster"}))
 
 
 def _strings_in_arguments_and_code(call: Call, items: Sequence[Any]) -> set[str]:

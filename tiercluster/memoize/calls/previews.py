@@ -16,7 +16,7 @@ from tiercluster.memoize.catalog.records import MAX_SYMBOLS
 from tiercluster.memoize.catalog.reports import escape_unprintable
 from tiercluster.memoize.hashing.columns import SCALARS
 from tiercluster.memoize.hashing.secrets import reveals_secret
-from tiercluster.memoize.keys.arguments import Argument, ClassOf
+from tiercluster.memoize.keys.arguments import ClassOf
 from tiercluster.memoize.keys.call import Call
 from tiercluster.values.classes import attributes, derives_from, module_of
 from tiercluster.values.keys import decode_text, encode_key
@@ -62,20 +62,18 @@ def preview_arguments(call: Call, hidden_types: tuple[type, ...]) -> str:
         text = decode_text(encode_key(call.key))
     else:
         # Each argument takes at least one character, so any beyond these would be cut off anyway.
-        arguments_that_may_fit = call.arguments[:MAX_PREVIEW_CHARS]
-        text = ", ".join(
-            _format_argument(argument, hidden_types)
-            for argument in arguments_that_may_fit
-            if type(argument.value) is not ClassOf  # the stand-in for an ignored ``self``
-        )
+        parts = []
+        for argument in call.arguments[:MAX_PREVIEW_CHARS]:
+            if type(argument.value) is ClassOf:  # the stand-in for an ignored ``self``
+                continue
+
+            # If an argument was not matched to a parameter, its name does not tell what it holds.
+            if not argument.is_matched or _is_secret_name(argument.name):
+                parts.append(f"{argument.name}={_REDACTED}")
+            else:
+                parts.append(f"{argument.name}={_format_value(argument.value, hidden_types)}")
+        text = ", ".join(parts)
     return _truncate(escape_unprintable(text), MAX_PREVIEW_CHARS)
-
-
-def _format_argument(argument: Argument, hidden_types: tuple[type, ...]) -> str:
-    # If the argument could not be matched to a parameter, its name does not tell what it holds.
-    if not argument.is_matched or _is_secret_name(argument.name):
-        return f"{argument.name}={_REDACTED}"
-    return f"{argument.name}={_format_value(argument.value, hidden_types)}"
 
 
 @lru_cache(MAX_SYMBOLS)
@@ -94,7 +92,8 @@ def _format_value(value: Any, hidden_types: tuple[type, ...]) -> str:
 
     if cls is str:
         return _format_string(value)
-    if _is_printable_scalar(value):
+    is_short_integer = cls is int and abs(value) < 10**32  # a huge integer is slow to print
+    if is_short_integer or value is None or cls in (bool, float, *SCALARS):
         return _truncate(str(value), MAX_VALUE_CHARS)
     if issubclass(cls, PurePath | Enum):
         return _truncate(str(value.name), MAX_VALUE_CHARS)
@@ -120,12 +119,6 @@ def _format_string(value: str) -> str:
     if reveals_secret(text):
         return _REDACTED
     return repr(_truncate(text, MAX_VALUE_CHARS))
-
-
-def _is_printable_scalar(value: Any) -> bool:
-    if type(value) is int:
-        return abs(value) < 10**32  # a huge integer is slow to print
-    return value is None or type(value) in (bool, float, *SCALARS)
 
 
 def _format_collection(value: Any, hidden_types: tuple[type, ...]) -> str:

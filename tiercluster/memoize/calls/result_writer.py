@@ -62,7 +62,18 @@ class ResultWriter(NamedTuple):
             may_sync_later: The store may reply before the results have reached its disk.
             may_suspend: The caller may do other work between the request and its reply.
         """
-        yield from self._persist_tag_tokens(writes)
+        # A result is valid only while the tokens of its tags are unchanged. So the tokens of a
+        # persistent result must survive a restart, too.
+        tokens: list[tuple[bytes, bytes]] = []
+        for write in writes:
+            metadata = write.metadata
+            if not metadata.tokens or metadata.has_persistent_tokens:
+                continue
+            if write.entry.flags & PERSISTENT:
+                tokens += metadata.tokens
+        if tokens:
+            with_tokens = Metadata(tuple(dict.fromkeys(tokens)), is_optional=True)
+            yield from self.api.persist_tokens(PERSISTENT, with_tokens)
 
         entries = [write.entry for write in writes]
         cost_s = writes[0].metadata.cost_s  # the same for all, since one run has computed them
@@ -74,16 +85,6 @@ class ResultWriter(NamedTuple):
             may_sync_later=may_sync_later,
             may_suspend=may_suspend,
         )
-
-    def _persist_tag_tokens(self, writes: Sequence[EncodedResult]) -> Procedure[None]:
-        """Make the tags of persistent results survive a restart, like the results themselves.
-
-        Each tag has a random token in the cache, and a result is valid only while the tokens of
-        its tags are unchanged. So losing a token would invalidate the result.
-        """
-        tokens = _tokens_to_persist(writes)
-        if tokens:
-            yield from self.api.persist_tokens(PERSISTENT, Metadata(tokens, is_optional=True))
 
     def record_stored(self, writes: Sequence[EncodedResult]) -> Procedure[None]:
         """Tell the explainer which of these results were stored."""
@@ -158,18 +159,6 @@ class ResultWriter(NamedTuple):
         tag_keys = self.api.tags.encode_keys(tag for tag, _ in write.metadata.tokens)
         keys = [write.entry.claim.encoded_key, *tag_keys]
         return any(self.api.unconfirmed.hides(key) for key in keys)
-
-
-def _tokens_to_persist(writes: Sequence[EncodedResult]) -> tuple[tuple[bytes, bytes], ...]:
-    """Return the distinct tag tokens that are not persistent yet, although their results are."""
-    tokens: list[tuple[bytes, bytes]] = []
-    for write in writes:
-        if not write.metadata.tokens:
-            continue
-        is_result_persistent = write.entry.flags & PERSISTENT
-        if is_result_persistent and not write.metadata.has_persistent_tokens:
-            tokens += write.metadata.tokens
-    return tuple(dict.fromkeys(tokens))
 
 
 def _copy_write(write: EncodedResult) -> EncodedResult:

@@ -429,7 +429,13 @@ class CacheFill:
             if isinstance(result, Outcome):  # it has already been decided not to store this one
                 not_stored[index] = result
             else:
-                encoded = yield from self._encode_under_current_key(index, result)
+                encoded: EncodedResult | Outcome
+                try:
+                    encoded = yield from self._encode(index, result)
+                except TierclusterError as error:
+                    reason = yield from self._context.report_refusal(error)
+                    encoded = Outcome(result.value, Status.NOT_STORED, reason)
+
                 if isinstance(encoded, Outcome):  # it has failed
                     not_stored[index] = encoded
                 else:
@@ -444,30 +450,20 @@ class CacheFill:
                 index += len(similar_rows)
         return writes, not_stored
 
-    def _encode_under_current_key(
-        self, index: int, result: Storable
-    ) -> Procedure[EncodedResult | Outcome]:
-        """Serialize a result, or return its outcome if it cannot be stored."""
-        claim = self._claims[index]
-        try:
-            if result.call.key != claim.key:
-                # The function has written one of its own input files, which has changed the key.
-                # The result hits while that file stays as it is, if the new key can be claimed.
-                variants = self._context.variants
-                (choice,) = yield from variants.choose([result.call], force_search=self._is_miss)
-                holds_lock = self._lock_state.is_exclusive
-                has_moved = yield from claim.move_to(choice.call.key, is_exclusive=holds_lock)
-                if not has_moved:
-                    return Outcome(result.value, Status.NOT_STORED)
-                result = result._replace(call=choice.call)
-
-            return (yield from self._encode(index, result))
-        except TierclusterError as error:
-            reason = yield from self._context.report_refusal(error)
-            return Outcome(result.value, Status.NOT_STORED, reason)
-
-    def _encode(self, index: int, result: Storable) -> Procedure[EncodedResult]:
+    def _encode(self, index: int, result: Storable) -> Procedure[EncodedResult | Outcome]:
         """Turn the result of the call at ``index`` into the entry that is to be stored."""
+        # If the function has written one of its own input files, that has changed the key. The
+        # result hits while that file stays as it is, if the new key can be claimed.
+        claim = self._claims[index]
+        if result.call.key != claim.key:
+            variants = self._context.variants
+            (choice,) = yield from variants.choose([result.call], force_search=self._is_miss)
+            holds_lock = self._lock_state.is_exclusive
+            has_moved = yield from claim.move_to(choice.call.key, is_exclusive=holds_lock)
+            if not has_moved:
+                return Outcome(result.value, Status.NOT_STORED)
+            result = result._replace(call=choice.call)
+
         codec = self._api.values
         is_row = result.batch_size is not None  # one item's result, from a batched function
         users_value = rows.part_of(result.value) if is_row else result.value  # without a wrapper
@@ -478,7 +474,7 @@ class CacheFill:
 
         # 1. Serialize the value. This gives a draft, because a pickle cannot be signed yet: its
         #    signature also covers the trace, the list of inputs that a later hit must check.
-        draft = draft_of(codec, value_to_encode, self._claims[index].encoded_key)
+        draft = draft_of(codec, value_to_encode, claim.encoded_key)
 
         # 2. Add to the trace what the draft has revealed, such as the libraries in a pickle.
         has_project_path = contains_path(self._project_paths, users_value, draft.buffers)
@@ -635,7 +631,12 @@ class CacheFill:
 
         # Results that were quick to compute need not reach the disk before the reply is sent.
         is_quick = first.metadata.cost_s * len(self._calls) < COSTLY_S
-        may_suspend = is_quick and self._may_read_reply_later(writes, results)
+
+        # The next batch may then run before the reply has been read. But a further request would
+        # be held up, and that batch must know whether records were stored.
+        is_only_request = len(writes) == len(results)
+        has_records = writes[0].record is not None
+        may_suspend = self._may_suspend and is_quick and is_only_request and not has_records
         store_once = partial(writer.store, writes, may_sync_later=is_quick, may_suspend=may_suspend)
 
         outcomes = {}
@@ -652,14 +653,19 @@ class CacheFill:
             calls = [cast(Storable, results[write.call_index]).call for write in writes]
             yield from history.note_stored(calls, writes[0].metadata.trace)
 
-        _add_outcomes_of_answered_writes(outcomes, writes, results)
+        # Each other write has reached the cache. It was either stored, or refused because its key
+        # was written or invalidated during the run.
+        # Hot path: locals are quicker than enum members, and `_new` than ``Outcome(...)``.
+        stored_state = State.STORED
+        stored_status = Status.STORED
+        no_reason = None
+        for write in writes:
+            index = write.call_index
+            if index not in outcomes:
+                is_stored = write.entry.claim.state is stored_state
+                status = stored_status if is_stored else Status.SUPERSEDED
+                outcomes[index] = _new(Outcome, (results[index].value, status, no_reason))
         return outcomes
-
-    def _may_read_reply_later(self, writes: Sequence[EncodedResult], results: RunResults) -> bool:
-        """Return whether the next batch may run before the reply to these writes has been read."""
-        is_only_request = len(writes) == len(results)  # a further request would be held up
-        has_records = writes[0].record is not None  # the next batch must know if they were stored
-        return self._may_suspend and is_only_request and not has_records
 
     def _handle_failed_store(
         self,
@@ -687,26 +693,6 @@ class CacheFill:
             else:
                 outcomes[write.call_index] = self._context.report_not_stored(value, error)
         return outcomes
-
-
-def _add_outcomes_of_answered_writes(
-    outcomes: dict[int, Outcome], writes: Sequence[EncodedResult], results: RunResults
-) -> None:
-    """Add an outcome for each write that has none yet, which means that it has reached the cache.
-
-    It was either stored, or refused (superseded) because its key was written or invalidated during
-    the run.
-    """
-    # Hot path: locals are quicker than enum members, and `_new` than ``Outcome(...)``.
-    stored_state = State.STORED
-    stored_status = Status.STORED
-    no_reason = None
-    for write in writes:
-        index = write.call_index
-        if index not in outcomes:
-            is_stored = write.entry.claim.state is stored_state
-            status = stored_status if is_stored else Status.SUPERSEDED
-            outcomes[index] = _new(Outcome, (results[index].value, status, no_reason))
 
 
 def _mark_as_not_stored(result: Storable | Outcome, failure: Outcome) -> Outcome:

@@ -383,7 +383,7 @@ class DefaultKeyRun:
         # names, and on those that only the run has shown.
         libraries = self._libraries.record(call, has_workers=has_workers)
         inputs = [*random_use.inputs]
-        inputs += (secret_input(name, value) for name, value in sorted(call.secrets.items()))
+        inputs += [secret_input(name, value) for name, value in sorted(call.secrets.items())]
         if self._watch.libraries:
             shown_by_run = read_versions(self._watch.libraries)
             inputs += (library for library in shown_by_run if library not in libraries.used)
@@ -396,11 +396,20 @@ class DefaultKeyRun:
             streams_read=self._scheme.arguments.find_streams_read(self._call, is_batch=is_batch),
         )
 
-        # Equal traces, as are usual in a batch, are packed only once.
-        trace_by_inputs = {
-            own_inputs: self._pack_trace(common_trace, own_inputs)
-            for own_inputs in dict.fromkeys(inputs_per_result)
-        }
+        # Pack each trace, and pass its inputs on to the run's cached callers. Equal traces, as are
+        # usual in a batch, are packed only once.
+        checker = self._scheme.input_checker
+        trace_by_inputs = {}
+        for own_inputs in dict.fromkeys(inputs_per_result):
+            all_inputs = tuple(dict.fromkeys((*own_inputs, *inputs)))
+            if all_inputs:
+                trace = replace(common_trace, inputs=all_inputs, place=checker.location_hash())
+                checker.report_to_callers(trace)
+                trace_by_inputs[own_inputs] = trace.pack()
+            else:
+                # Most calls of a function then have the same trace, so its packed form is cached.
+                checker.report_to_callers(common_trace)
+                trace_by_inputs[own_inputs] = _pack_with_cache(common_trace)
         return [trace_by_inputs[own_inputs] for own_inputs in inputs_per_result]
 
     def _collect_inputs(
@@ -427,7 +436,17 @@ class DefaultKeyRun:
         self._watch.libraries.update(call_with_plugins.library_modules - call.library_modules)
 
         # Native code opens files unseen, so any string that the function had may be a path.
-        extra_values = (*batch_items, *self._environment_values(call))
+        # That includes the values of the environment variables that the user's code has read.
+        checker = self._scheme.input_checker_for(call)
+        reads = list(self._watch.variables.items())
+        variables = {name: read.value for name, read in reads if read.caller is Caller.USER}
+        if self._watch.has_iterated_environment:  # as a class of settings does
+            variables |= checker.read_settings()
+
+        extra_values = list(batch_items)
+        for name, value in variables.items():
+            if value and environment.may_be_setting(name) and not is_secret(name, value):
+                extra_values.append(value)
         strings = collect_call_strings(self._settings.function, call_with_plugins, extra_values)
 
         # The call's values reveal two more things that the watch cannot see: random draws in a
@@ -440,13 +459,12 @@ class DefaultKeyRun:
             self._watch.has_unwatched_thread = True
 
         # A helper such as ``load_model()`` may have kept what it read in an earlier run.
-        passed_values = [*batch_items, *(argument.value for argument in call.arguments)]
+        passed_values = [*batch_items, *[argument.value for argument in call.arguments]]
         self._hidden_inputs += self._loaders.record(
             call_with_plugins, passed_values, self._plugins.helpers_filled_before
         )
 
         # Hashing the inputs reads files, which an async client does in a thread.
-        checker = self._scheme.input_checker_for(call)
         recording = Recording(self._watch, strings, checker, files_in_key=call.files)
         hash_inputs = partial(recording.collect_inputs, result, batch_items)
         inputs_per_result: list[tuple[Input, ...]] = yield FileWork(hash_inputs)
@@ -460,7 +478,7 @@ class DefaultKeyRun:
         self._hidden_inputs += [*self._plugins.hidden_inputs, *recording.hidden_inputs]
         self._hidden_inputs += self._find_uses_of_old_workers(call, [*states.seen, *states.guessed])
 
-        if not batch_items:
+        if not batch_items and inputs_per_result[0]:
             warn_about_overwritten_outputs(self._scheme, call, inputs_per_result[0])
         return inputs_per_result
 
@@ -500,17 +518,6 @@ class DefaultKeyRun:
                 name=OLDER_PROCESSES,
             )
 
-    def _environment_values(self, call: Call) -> Iterator[str]:
-        """Yield the values of the variables that the user's code read, since they may be paths."""
-        reads = list(self._watch.variables.items())
-        values = {name: read.value for name, read in reads if read.caller is Caller.USER}
-        if self._watch.has_iterated_environment:  # as a class of settings does
-            values |= self._scheme.input_checker_for(call).read_settings()
-
-        for name, value in values.items():
-            if value and environment.may_be_setting(name) and not is_secret(name, value):
-                yield value
-
     def _has_used_network(self, call: Call) -> bool:
         """Return whether the run has talked to a server, as far as Python can tell.
 
@@ -526,19 +533,6 @@ class DefaultKeyRun:
             if not CONNECTIONS.is_empty and CONNECTIONS.recall(code.definitions.functions, ()):
                 return True
         return False
-
-    def _pack_trace(self, shared: Trace, own_inputs: tuple[Input, ...]) -> bytes:
-        """Serialize the trace of one result, and pass its inputs on to the run's cached callers."""
-        checker = self._scheme.input_checker
-        inputs = tuple(dict.fromkeys((*own_inputs, *shared.inputs)))
-        if not inputs:
-            # Most calls of a function then have the same trace, so its serialized form is cached.
-            checker.report_to_callers(shared)
-            return _pack_with_cache(shared)
-
-        trace = replace(shared, inputs=inputs, place=checker.location_hash())
-        checker.report_to_callers(trace)
-        return trace.pack()
 
 
 class Exclusions:

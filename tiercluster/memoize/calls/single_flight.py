@@ -48,7 +48,7 @@ from tiercluster.values.envelopes import Metadata, tag_ids
 from tiercluster.values.keys import Key
 
 from . import flights
-from .flights import Ending, Flight
+from .flights import Ending
 from .outcomes import EXCLUDED, Outcome, Status
 
 LOCK_NAME_PREFIX = b"m"
@@ -157,11 +157,14 @@ class LockState:
         ids_per_value = [tag_ids(tags) for tags in tags_per_value]
         distinct_ids = list(dict.fromkeys(chain.from_iterable(ids_per_value)))
 
-        combined_metadata = yield from _read_current_tokens(api, distinct_ids, base)
+        read = api.tags.add_tokens_by_id(distinct_ids, base, api.persists(base.persist))
+        combined_metadata = yield from api.errors.best_effort(with_one_timeout(read), fallback=None)
         if combined_metadata is None:
             return None
 
-        self._keep_tokens_alive(api, combined_metadata)
+        # An eviction of a token during the computation would invalidate the value.
+        token_keys = api.tags.encode_keys(tag for tag, _ in combined_metadata.tokens)
+        self.keys_to_keep_alive.extend(token_keys)
 
         # Give each value only the tokens of its own tags.
         token_by_id = dict(zip(distinct_ids, combined_metadata.tokens, strict=True))
@@ -169,11 +172,6 @@ class LockState:
             combined_metadata._replace(tokens=tuple(token_by_id[tag_id] for tag_id in ids))
             for ids in ids_per_value
         ]
-
-    def _keep_tokens_alive(self, api: Api, metadata: Metadata) -> None:
-        """Prevent the tokens' eviction during the computation, which would invalidate the value."""
-        token_keys = api.tags.encode_keys(tag for tag, _ in metadata.tokens)
-        self.keys_to_keep_alive.extend(token_keys)
 
     @contextmanager
     def while_function_runs(self) -> Iterator[None]:
@@ -210,7 +208,12 @@ class LockState:
         Otherwise each of them would compute the value again. ``store`` must not overwrite a newer
         value if it is run again.
         """
-        retry_period_s = self._store_retry_period_s(compute_time_s)
+        # Once retrying has taken as long as the computation did, recomputing is quicker.
+        others_may_be_waiting = (
+            self.is_exclusive and self.cache_lock is not None and self.cache_lock.is_renewed
+        )
+        retry_period_s = min(compute_time_s, MAX_RETRY_PERIOD_S) if others_may_be_waiting else 0.0
+
         circuit_breaker = api.circuit_breaker
         deadline = None  # the retry period starts at the first failure
         while True:
@@ -226,24 +229,6 @@ class LockState:
                     raise
 
             yield Pause(STORE_RETRY_INTERVAL_S)
-
-    def _store_retry_period_s(self, compute_time_s: float) -> float:
-        """Return how long it is worth retrying to store a value that took this long to compute."""
-        others_may_be_waiting = (
-            self.is_exclusive and self.cache_lock is not None and self.cache_lock.is_renewed
-        )
-        if not others_may_be_waiting:
-            return 0.0
-
-        # Once retrying has taken as long as the computation did, recomputing is quicker.
-        return min(compute_time_s, MAX_RETRY_PERIOD_S)
-
-
-def _read_current_tokens(api: Api, ids: list[bytes], base: Metadata) -> Procedure[Metadata | None]:
-    """Return ``base`` with the tokens of the tags with these ids; None if they cannot be read."""
-    is_persistent = api.persists(base.persist)
-    read = api.tags.add_tokens_by_id(ids, base, is_persistent)
-    return (yield from api.errors.best_effort(with_one_timeout(read), fallback=None))
 
 
 @dataclass(frozen=True, slots=True)
@@ -302,29 +287,43 @@ def load_missing(
         deadline: From `Api.first_read_deadline`. After it, the caller waits for nobody.
     """
     if monotonic() >= deadline:
-        return loader.compute_and_store(LockState())
+        return (yield from loader.compute_and_store(LockState()))
     if lock is not None:
-        return SingleFlight(loader, lock, deadline + lock.longest_s).load()
-    return _load_once_in_process(loader, started_at)
+        return (yield from SingleFlight(loader, lock, deadline + lock.longest_s).load())
 
-
-def _load_once_in_process(loader: Loader, missed_at: float) -> Procedure[Outcome]:
-    """Compute a missing value, unless another thread or task of this process is doing so already.
-
-    The first caller is the leader, and its computation is a flight. The other callers wait for
-    the flight to end, and then read the cache. If the leader has failed, one of them leads next.
-    ``missed_at`` is the monotonic time before the read that has missed.
-    """
+    # Without a lock, only the threads and tasks of this process wait for each other. The first is
+    # the leader, and its computation is a flight. The others wait for the flight to end, and then
+    # read the cache. If the leader has failed, one of them leads next.
+    missed_at = started_at
     key = (id(loader.api.store), loader.encoded_key)
     lock_state = LockState()
     failures = 0
 
-    while _is_worth_waiting(loader, failures):
+    # In an outage, we could not read another caller's value.
+    while failures < MAX_FAILED_FLIGHTS and not loader.api.circuit_breaker.is_open:
         flight, is_leader = flights.begin_or_find(key, owns_claim=loader.owns_claim)
         if is_leader:
             with flight.leading():
-                read_first = _may_be_stored_since(missed_at, loader, key)
-                return (yield from _lead(flight, loader, lock_state, read_first=read_first))
+                try:
+                    # Another caller in this process may have stored the value since our miss,
+                    # unless our own read has reserved the empty key.
+                    cached = None
+                    if not loader.owns_claim and flights.was_stored_since(key, missed_at):
+                        cached = yield from loader.read()
+
+                    if cached is None:
+                        outcome = yield from loader.compute_and_store(lock_state)
+                    else:
+                        outcome = Outcome(cached.value, Status.ALREADY_CACHED)
+                except Exception:
+                    flight.finish(Ending.FAILED)
+                    raise
+
+                # Wake the waiting callers. If ``unless=`` or ``cache_none=`` has rejected this
+                # result, it may accept the next one, so they try again as after a failure.
+                is_excluded = outcome.reason == EXCLUDED
+                flight.finish(Ending.FAILED if is_excluded else _ENDINGS[outcome.status])
+                return outcome
 
         ending = yield from flight.wait()
         lock_state = LockState(has_waited=True)
@@ -345,50 +344,6 @@ def _load_once_in_process(loader: Loader, missed_at: float) -> Procedure[Outcome
 
     # No value can be expected from the other callers, so compute it without them.
     return (yield from loader.compute_and_store(lock_state))
-
-
-def _is_worth_waiting(loader: Loader, failures: int) -> bool:
-    """Return whether to wait for another caller's value, after this many have failed to deliver."""
-    if failures >= MAX_FAILED_FLIGHTS:
-        return False
-    return not loader.api.circuit_breaker.is_open  # in an outage, we could not read that value
-
-
-def _may_be_stored_since(missed_at: float, loader: Loader, key: tuple[int, bytes]) -> bool:
-    """Return whether another caller in this process may have stored the value since our miss."""
-    if loader.owns_claim:  # Our own read has reserved the empty key.
-        return False
-    return flights.was_stored_since(key, missed_at)
-
-
-def _lead(
-    flight: Flight, loader: Loader, lock_state: LockState, *, read_first: bool
-) -> Procedure[Outcome]:
-    """Compute and store a value, and then wake the callers that are waiting for this ``flight``.
-
-    With ``read_first``, another caller may have just stored the value, so the cache is read again.
-    """
-    try:
-        cached = (yield from loader.read()) if read_first else None
-        if cached is None:
-            outcome = yield from loader.compute_and_store(lock_state)
-        else:
-            outcome = Outcome(cached.value, Status.ALREADY_CACHED)
-    except Exception:
-        flight.finish(Ending.FAILED)
-        raise
-
-    flight.finish(_ending_for(outcome))
-    return outcome
-
-
-def _ending_for(outcome: Outcome) -> Ending:
-    """Return what to tell the callers that have waited for this outcome."""
-    if outcome.reason == EXCLUDED:
-        # ``unless=`` or ``cache_none=`` has rejected this result, but may accept the next one. So
-        # let a waiting caller try again, as after a failure.
-        return Ending.FAILED
-    return _ENDINGS[outcome.status]
 
 
 def lock_name(api: Api, encoded_key: bytes) -> bytes:
@@ -480,70 +435,57 @@ class SingleFlight:
             self._has_stopped_waiting = True
             return None
         except TierclusterError as error:
-            if self._should_retry_after_failure():
+            if self._outage_deadline is None:  # the first failure in a row
+                self._outage_deadline = monotonic() + self._outage_tolerance_s
+            has_time_left = monotonic() < min(self._outage_deadline, self._wait_deadline)
+            if has_time_left and not self._api.is_closed:
                 return None
             if not self._api.errors.computes_despite(error):
                 raise
             self._has_stopped_waiting = True
             return None
 
-        self._reset_outage_tolerance()
-        return result
-
-    def _reset_outage_tolerance(self) -> None:
-        """Decide how long to retry in the next outage, now that the cluster has answered.
-
-        That grows with our wait, which shows how costly it would be to compute the value ourselves.
-        """
+        # The cluster has answered. How long to retry in the next outage grows with our wait, which
+        # shows how costly it would be to compute the value ourselves.
         waited_s = monotonic() - self._started_at
         self._outage_tolerance_s = min(RETRY_PERIOD_PER_WAIT * waited_s, MAX_RETRY_PERIOD_S)
         self._outage_deadline = None
-
-    def _should_retry_after_failure(self) -> bool:
-        """Return whether the retry period still lasts. It starts at the first failure in a row."""
-        if self._outage_deadline is None:
-            self._outage_deadline = monotonic() + self._outage_tolerance_s
-        has_time_left = monotonic() < min(self._outage_deadline, self._wait_deadline)
-        return has_time_left and not self._api.is_closed
+        return result
 
     def _poll(self) -> Procedure[Just | None]:
         """Return the value if it has been stored by now. Otherwise check on the lock's holder."""
         cached = yield from self._loader.read()
-        if cached is None:
-            yield from self._check_on_lock_holder()
-        return cached
+        if cached is not None:
+            return cached
 
-    def _check_on_lock_holder(self) -> Procedure[None]:
-        """Note who holds the lock now, and end the wait if no value is going to be delivered."""
+        # See who holds the lock now, and whether the holder from the previous poll has failed.
         lock_key = lock_name(self._api, self._encoded_key)
-        peek = PeekOp((lock_key, self._failure_marker_of_last_seen_holder()))
+        marker_key = _failure_marker_name(
+            self._api, self._encoded_key, self._last_seen_lock_version
+        )
+        peek = PeekOp((lock_key, marker_key))
         yield peek
         lock_version, marker_version = peek.versions
-        lock_ttl_s = peek.ttls[0]
-
         self._last_seen_lock_version = lock_version
-        self._warn_if_overdue(lock_ttl_s=lock_ttl_s)
 
+        # Our wait may look like a hang, so warn if the holder has stopped renewing its lock. Each
+        # renewal resets the lock's TTL, so a low TTL shows that none has come for a while.
+        lock_ttl_s = peek.ttls[0]
+        if self._lock.is_renewed and lock_ttl_s:
+            is_overdue = lock_ttl_s < self._lock.ttl_s - OVERDUE_S
+            if is_overdue and self._last_warned_lock_version != lock_version:
+                self._last_warned_lock_version = lock_version
+                _log.warning(_OVERDUE_WARNING, lock_ttl_s)
+
+        # End the wait if no value is going to be delivered.
         has_holder_failed = marker_version > ABSENT_VERSION
-        would_deadlock = _is_held_by_enclosing_call(lock_key)  # the holder is waiting for us
-        if has_holder_failed or would_deadlock:
+        is_holder_waiting_for_us = any(
+            cache_lock.encoded_key == lock_key and cache_lock.is_held
+            for cache_lock in _enclosing_locks.get()
+        )
+        if has_holder_failed or is_holder_waiting_for_us:
             self._has_stopped_waiting = True
-
-    def _failure_marker_of_last_seen_holder(self) -> bytes:
-        """Return the key of the entry that the holder from the previous poll leaves if it fails."""
-        return _failure_marker_name(self._api, self._encoded_key, self._last_seen_lock_version)
-
-    def _warn_if_overdue(self, lock_ttl_s: float | None) -> None:
-        """Warn if the holder has stopped renewing its lock, since our wait may look like a hang."""
-        if not self._lock.is_renewed or not lock_ttl_s:
-            return
-
-        # Each renewal resets the lock's TTL, so a low TTL shows that none has come for a while.
-        is_overdue = lock_ttl_s < self._lock.ttl_s - OVERDUE_S
-        has_warned = self._last_warned_lock_version == self._last_seen_lock_version
-        if is_overdue and not has_warned:
-            self._last_warned_lock_version = self._last_seen_lock_version
-            _log.warning(_OVERDUE_WARNING, lock_ttl_s)
+        return None
 
     def _try_to_lock_and_load(
         self, cache_lock: CacheLock, lock_state: LockState
@@ -600,18 +542,11 @@ class SingleFlight:
             yield from self._release(cache_lock, leave_failure_marker=has_function_failed)
             raise
 
-        yield from self._unlock_after_computing(cache_lock, outcome, is_cacheable=is_cacheable)
-        return outcome
-
-    def _unlock_after_computing(
-        self, cache_lock: CacheLock, outcome: Outcome, *, is_cacheable: bool
-    ) -> Procedure[None]:
-        """Release the lock, unless the value is still waiting to be stored after an outage."""
         if _must_stay_locked(cache_lock, outcome):
             cache_lock.let_expire()
         else:
-            # A failure marker tells the waiting callers not to expect a value, and to compute.
             yield from self._release(cache_lock, leave_failure_marker=not is_cacheable)
+        return outcome
 
     def _is_cacheable(self, status: Status) -> Procedure[bool]:
         """Return whether the value was cached, or the next holder's value would be.
@@ -636,25 +571,13 @@ class SingleFlight:
         deadline = monotonic() + self._api.options.timeout
         with suppress(TierclusterError):
             if leave_failure_marker:
-                yield from with_deadline(deadline, self._mark_failure(cache_lock))
+                mark = mark_failure(self._api, self._encoded_key, cache_lock, FAILURE_MARKER_TTL_S)
+                yield from with_deadline(deadline, mark)
             yield from with_deadline(deadline, cache_lock.release())
-            self._warn_if_lock_was_lost(cache_lock)
 
-    def _mark_failure(self, cache_lock: CacheLock) -> Procedure[None]:
-        """Tell the callers that wait for our lock not to expect a value."""
-        return mark_failure(self._api, self._encoded_key, cache_lock, ttl_s=FAILURE_MARKER_TTL_S)
-
-    def _warn_if_lock_was_lost(self, cache_lock: CacheLock) -> None:
-        if cache_lock.is_renewed and cache_lock.has_lapsed:
-            error = TierclusterError(_LOCK_LOST_WARNING)
-            self._api.swallowed.note(error, "the value may have been computed twice")
-
-
-def _is_held_by_enclosing_call(lock_key: bytes) -> bool:
-    return any(
-        cache_lock.encoded_key == lock_key and cache_lock.is_held
-        for cache_lock in _enclosing_locks.get()
-    )
+            if cache_lock.is_renewed and cache_lock.has_lapsed:
+                error = TierclusterError(_LOCK_LOST_WARNING)
+                self._api.swallowed.note(error, "the value may have been computed twice")
 
 
 def _has_fixed_lock_expired(cache_lock: CacheLock) -> bool:

@@ -501,10 +501,11 @@ def serialize_entry(entry: Record | CodeVersion | Imports | Uncached) -> bytes:
 
 def shorten_digests(digests: Mapping[str, bytes] | Mapping[Symbol, bytes]) -> Digests:
     """Truncate labels and hashes for storage. Four bytes of a hash suffice to show a change."""
-    return tuple(
-        (escape_unprintable(readable_paths(label))[:MAX_LABEL_CHARS], digest[:4])
-        for label, digest in islice(digests.items(), MAX_SYMBOLS)
-    )
+    shortened = []
+    for label, digest in islice(digests.items(), MAX_SYMBOLS):
+        readable_label = escape_unprintable(readable_paths(label))
+        shortened.append((readable_label[:MAX_LABEL_CHARS], digest[:4]))
+    return tuple(shortened)
 
 
 def extend_ttl(ttl_s: float | None, *, by_s: float) -> float | None:

@@ -78,7 +78,9 @@ def identify_replacements() -> list[Replacement]:
     Raises:
         TypeError: A value that a mock was told to return cannot be hashed.
     """
-    if not (_has_pytest_started() or _is_unittest_running()):
+    # Libraries such as scikit-learn import pytest if it is installed. Only a run loads this plugin.
+    has_pytest_started = "_pytest.helpconfig" in sys.modules
+    if not (has_pytest_started or _is_unittest_running()):
         return []
     active_patches = in_place() - {ANY}  # `ANY` is not a patch, but a sign that tests are running.
     if not active_patches:
@@ -207,11 +209,6 @@ def _patched_attributes() -> Iterator[tuple[object, str]]:
         for owner, attribute, _old_value in getattr(monkeypatch, "_setattr", ()):
             if not _belongs_to_pytest(owner):  # pytest also patches its own classes.
                 yield owner, attribute
-
-
-def _has_pytest_started() -> bool:
-    # Libraries such as scikit-learn import pytest if it is installed. Only a run loads this plugin.
-    return "_pytest.helpconfig" in sys.modules
 
 
 def _is_unittest_running() -> bool:

@@ -162,30 +162,19 @@ def _snapshot_python(random: Any) -> Snapshot:
     """Return the state of the generator in the module `random`."""
     # The module's functions are bound methods of one hidden `Random` object.
     generator = random.getstate.__self__
-    if not isinstance(generator, _random.Random):  # the program has replaced `random.getstate`
+    if not issubclass(type(generator), _random.Random):  # the program has replaced `getstate`
         return _snapshot_of_python_state(random.getstate())
-    return _snapshot_of_python_state(_cached_getstate(random, generator))
 
-
-def _cached_getstate(random: Any, generator: Any) -> Any:
-    """Return ``random.getstate()``, and reuse its last result while the generator is unchanged.
-
-    `getstate` is slow because it creates 625 numbers, and each cache miss needs it twice.
-    """
-    raw_state = _raw_state_of(generator)
+    # `getstate` is slow because it creates 625 numbers, and each miss needs it twice. So reuse its
+    # last result while the generator's memory, and the number that `gauss` keeps, are unchanged.
+    state_address = id(generator) + _HEADER_BYTES  # In CPython, `id` is the object's address.
+    raw_state = _ctypes().string_at(state_address, _PYTHON_BYTES), generator.gauss_next
     state = _latest_python_state.get(raw_state)
     if state is None:
         state = random.getstate()
         _latest_python_state.clear()
         _latest_python_state[raw_state] = state
-    return state
-
-
-def _raw_state_of(generator: Any) -> tuple[bytes, float | None]:
-    """Return the memory of a `Random` object, and the number that `gauss` has kept for later."""
-    state_address = id(generator) + _HEADER_BYTES  # In CPython, `id` is the object's address.
-    memory = _ctypes().string_at(state_address, _PYTHON_BYTES)
-    return memory, generator.gauss_next
+    return _snapshot_of_python_state(state)
 
 
 def _snapshot_of_python_state(state: Any) -> Snapshot:

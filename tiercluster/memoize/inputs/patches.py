@@ -67,7 +67,15 @@ def _start_watching(watch: Watch) -> None:
             _check_patches()
         activate(watch)
         executed_code.arm_for(watch)
-        _patch_newly_loaded_classes()
+
+        # Create the `LAZY_PATCHES` whose modules the program has imported by now.
+        for module in _waiting_modules & sys.modules.keys():
+            class_name, methods, wrap = LAZY_PATCHES[module]
+            cls = class_named(f"{module}:{class_name}")
+            if cls is not None:  # Another thread may still be importing the module.
+                _waiting_modules.discard(module)
+                _all_patches.extend(Patch(Target(cls, method), wrap) for method in methods)
+
         for patch in _all_patches:
             patch.apply()
 
@@ -83,16 +91,6 @@ def _stop_watching(watch: Watch) -> None:
 
 
 _load_code_of_hooks = cache(load_own_imports)
-
-
-def _patch_newly_loaded_classes() -> None:
-    """Create the `LAZY_PATCHES` whose modules the program has imported by now."""
-    for module in _waiting_modules & sys.modules.keys():
-        class_name, methods, wrap = LAZY_PATCHES[module]
-        cls = class_named(f"{module}:{class_name}")
-        if cls is not None:  # Another thread may still be importing the module.
-            _waiting_modules.discard(module)
-            _all_patches.extend(Patch(Target(cls, method), wrap) for method in methods)
 
 
 def _remove_patches() -> None:

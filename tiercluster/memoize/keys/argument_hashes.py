@@ -37,7 +37,7 @@ from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import module_of
 
 from .arguments import Argument, ClassOf
-from .call import Call, HashedArguments
+from .call import Call
 from .errors import ChangedArgument, NoKey, listed
 from .key_settings import KeySettings
 
@@ -241,7 +241,20 @@ class ArgumentHasher:
         """
         arguments: list[_RehashedArgument] = []
         for hashed_together in call.hashed_arguments:  # a batch has one list for each item
-            arguments += self._rehash(call, hashed_together)
+            hasher = self.new_hasher()
+            for hashed, before in hashed_together:
+                try:
+                    after = self.fingerprint(hashed, hasher)
+                except NoKey:
+                    after = _NO_FINGERPRINT  # this differs from ``before``, and so is a change
+
+                # Default values are checked together with the function's code and globals instead.
+                if hashed.value is not hashed.default:
+                    arguments.append(_RehashedArgument(hashed.name, before, after))
+
+            # Record the libraries and API clients that the arguments hold now.
+            call.modules = call.modules | hasher.modules
+            call.has_client |= hasher.has_client
         if not arguments:
             return
 
@@ -269,23 +282,6 @@ class ArgumentHasher:
                 advice_by_name[name] = advice_for_change(before, after)
         if advice_by_name:
             raise self._report_changed(advice_by_name)
-
-    def _rehash(self, call: Call, hashed: HashedArguments) -> Iterator[_RehashedArgument]:
-        """Hash arguments again after a run, and yield each with its old and new hashes."""
-        hasher = self.new_hasher()
-        for argument, before in hashed:
-            try:
-                after = self.fingerprint(argument, hasher)
-            except NoKey:
-                after = _NO_FINGERPRINT  # this differs from ``before``, so it is seen as a change
-
-            # Default values are checked together with the function's code and globals instead.
-            if argument.value is not argument.default:
-                yield _RehashedArgument(argument.name, before, after)
-
-        # Record the libraries and API clients that the arguments hold now.
-        call.modules = call.modules | hasher.modules
-        call.has_client |= hasher.has_client
 
     def find_streams_read(self, call: Call, *, is_batch: bool) -> tuple[bytes, ...]:
         """Return the number and the new position of each in-memory stream that a run has moved.

@@ -163,7 +163,8 @@ class Call:
     @property
     def library_modules(self) -> frozenset[str]:
         """The modules, other than the user's, that the arguments and the code refer to."""
-        return frozenset(self.modules).union(*(code.labels.modules for code in self.reachable_code))
+        in_code = [code.labels.modules for code in self.reachable_code]
+        return frozenset(self.modules).union(*in_code)
 
     @property
     def library_packages(self) -> set[str]:

@@ -256,20 +256,29 @@ class LibraryInputs:
             SerializationError: A setting has changed during the run, or a patch is not in the key.
         """
         checklist = self._checklist_for(call)
-        self._check_settings_unchanged(call, checklist)
-        self._check_no_patch_overlooked(call, checklist)
 
-    def _check_settings_unchanged(self, call: Call, checklist: _Checklist) -> None:
-        changed = self._find_settings_changed_by_run(call, checklist)
-        if changed:
+        # Read the settings again. A function may draw a plot, so a change of matplotlib's current
+        # figure does not count.
+        before = {
+            symbol: digest
+            for symbol, digest in call.inputs.items()
+            if symbol.kind is SymbolKind.SETTING and symbol.name != global_settings.CURRENT_FIGURE
+        }
+        settings = _read_library_settings(call, checklist)
+        for code in call.reachable_code:
+            settings |= on_demand_modules.read_changed(code.origin.large_packages)
+        settings.pop(global_settings.CURRENT_FIGURE, None)
+
+        differences = before.items() ^ self._hash_settings(settings).items()
+        if differences:
+            changed = sorted({symbol.name for symbol, _digest in differences})
             raise SerializationError(
                 f"the setting {listed(changed)} changed while the function was running, and a "
                 "cache hit would skip that change. Make it in the caller, or undo it before the "
                 f"function returns. If no other code depends on it, pass untracked={changed}"
             )
 
-    def _check_no_patch_overlooked(self, call: Call, checklist: _Checklist) -> None:
-        """Search all classes for monkey patches that the quick checks at each call have missed."""
+        # Search all classes for monkey patches that the quick checks at each call have missed.
         patches = checklist.find_patches()
         overlooked = [patch.label for patch in patches if not _is_in_key(patch, call)]
         if overlooked:
@@ -278,16 +287,6 @@ class LibraryInputs:
                 f"{listed(overlooked)} was added or replaced since the function's previous call; "
                 "the next call will be cached"
             )
-
-    def _find_settings_changed_by_run(self, call: Call, checklist: _Checklist) -> list[str]:
-        """Return the names of the library settings that now differ from those in a call's key.
-
-        A function may draw a plot, so a change of matplotlib's current figure does not count.
-        """
-        before = _settings_in_key(call)
-        after = self._hash_settings(_read_settings_again(call, checklist))
-        differences = before.items() ^ after.items()  # those added, removed or changed
-        return sorted({symbol.name for symbol, _digest in differences})
 
 
 def _indirectly_used_packages(packages: set[str], third_party: set[str]) -> tuple[str, ...]:
@@ -299,17 +298,6 @@ def _indirectly_used_packages(packages: set[str], third_party: set[str]) -> tupl
     if third_party or "pickle" in packages:
         return _ACCESSOR_LIBRARIES
     return ()
-
-
-def _settings_in_key(call: Call) -> dict[Symbol, bytes]:
-    """Return the hashes of the library settings in a call's key, except the current figure."""
-    digests = {
-        symbol: digest
-        for symbol, digest in call.inputs.items()
-        if symbol.kind is SymbolKind.SETTING
-    }
-    digests.pop(Symbol(SymbolKind.SETTING, global_settings.CURRENT_FIGURE), None)
-    return digests
 
 
 def _read_library_settings(call: Call, checklist: _Checklist) -> dict[str, Any]:
@@ -339,15 +327,6 @@ def _may_format_table(call: Call) -> bool:
         for code in call.reachable_code
         for function in code.definitions.functions
     )
-
-
-def _read_settings_again(call: Call, checklist: _Checklist) -> Settings:
-    """Return the settings that now differ from their defaults, except the current figure."""
-    settings = _read_library_settings(call, checklist)
-    for code in call.reachable_code:
-        settings |= on_demand_modules.read_changed(code.origin.large_packages)
-    settings.pop(global_settings.CURRENT_FIGURE, None)
-    return settings
 
 
 def _hash_tracked_extensions(modules: set[str], tracking: Tracking) -> dict[Symbol, bytes]:

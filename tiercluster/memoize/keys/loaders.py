@@ -124,7 +124,26 @@ class Loaders:
         Returns:
             The loaded values that should be inputs, but cannot be hashed.
         """
-        self._record_lazy_variables(call, arguments)
+        # After ``if model is None: model = load(path)``, later runs use the model without reading
+        # its file. So each such variable has a `_History` of the files that went into it. This run
+        # inherits that history, and then adds its own reads to it.
+        lazy_loads: list[tuple[Any, Iterable[FunctionType]]] = []
+        for code in (*call.reachable_code, *call.reachable_code_after):
+            lazy_loads += [(load, load.loaders) for load in code.writes.loads]
+
+        # The same goes for an attribute of an argument.
+        functions = [each for code in call.reachable_code for each in code.definitions.functions]
+        for attribute in call.lazily_loaded_attributes:
+            methods = [each for each in functions if may_load_attribute(each, attribute.name)]
+            lazy_loads.append((attribute, methods))
+
+        cached_function = innermost(call.reachable_code[0].origin.root)
+        for variable, loaders in lazy_loads:
+            if variable in _histories:
+                self._reuse_lazy_variable(variable, loaders, cached_function, arguments)
+            else:
+                history = _histories.setdefault(variable, _History())
+                self._remember_inputs(history, loaders, arguments)
 
         hidden_inputs: list[HiddenInput] = []
         for memoized in _memoized_functions_of(call):
@@ -135,23 +154,6 @@ class Loaders:
                 call, memoized, arguments, has_unseen_values=has_unseen_values
             )
         return hidden_inputs
-
-    def _record_lazy_variables(self, call: Call, arguments: Sequence[Any]) -> None:
-        """Make the result depend on the files behind variables that are loaded on first use.
-
-        After ``if model is None: model = load(path)``, later runs use the model without reading its
-        file. So each such variable has a `_History` of the files that went into it. This run
-        inherits that history, and then adds its own reads to it.
-        """
-        function_analysis = call.reachable_code[0]
-        cached_function = innermost(function_analysis.origin.root)
-
-        for variable, loaders in _lazy_loads_of(call):
-            if variable in _histories:
-                self._reuse_lazy_variable(variable, loaders, cached_function, arguments)
-            else:
-                history = _histories.setdefault(variable, _History())
-                self._remember_inputs(history, loaders, arguments)
 
     def _reuse_lazy_variable(
         self,
@@ -410,16 +412,3 @@ def _memoized_functions_of(call: Call) -> list[Any]:
     return [
         memoized for code in call.reachable_code for memoized in code.definitions.memoized_helpers
     ]
-
-
-def _lazy_loads_of(call: Call) -> Iterator[tuple[Any, Iterable[FunctionType]]]:
-    """Yield what a call's code and arguments have loaded on first use, with the loaders."""
-    for code in (*call.reachable_code, *call.reachable_code_after):
-        for load in code.writes.loads:
-            yield load, load.loaders
-
-    functions = [
-        function for code in call.reachable_code for function in code.definitions.functions
-    ]
-    for attribute in call.lazily_loaded_attributes:
-        yield attribute, [each for each in functions if may_load_attribute(each, attribute.name)]

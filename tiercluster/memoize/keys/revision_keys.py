@@ -163,15 +163,11 @@ class RevisionKeys:
             for code in call.reachable_code
             for path in code.imports.source_files
         ]
-        return tuple(
-            sorted(
-                (str(symbol), digest)
-                for symbol, digest in inputs.items()
-                if symbol.kind is SymbolKind.CODE
-                or symbol in DOCUMENTATION
-                or symbol in module_files
-            )
-        )
+        hashes = []
+        for symbol, digest in inputs.items():
+            if symbol.kind is SymbolKind.CODE or symbol in DOCUMENTATION or symbol in module_files:
+                hashes.append((str(symbol), digest))
+        return tuple(sorted(hashes))
 
     def _hash_defaults(self) -> Hashes:
         arguments = self._scheme.arguments

@@ -102,11 +102,7 @@ def _memos_of(call: Call) -> Iterator[tuple[Any, bytes | None]]:
         if has_lazy_variables:
             yield from code.memo_digests.items()
 
-    yield from _memos_in_arguments(call)
-
-
-def _memos_in_arguments(call: Call) -> Iterator[tuple[Any, bytes]]:
-    """Yield each lazily loaded attribute of an argument, and a hash of the methods that fill it."""
+    # The lazily loaded attributes of the arguments, which their classes' methods fill.
     argument_classes = [code for code in call.reachable_code if code.origin.is_argument]
     for attribute in call.lazily_loaded_attributes:
         method_digests: set[bytes] = set()
