@@ -19,7 +19,8 @@ from .peer_requests import PeerRequests
 MAX_CALLS = 8  # of one task, under way; the other requests to peers are for clients that wait
 
 Done = Callable[[Any, float], None]  # gets the result and the time
-Call = Callable[[Done, float], bool]  # False: it could not begin, and its result is None
+# A call may finish at once. If it returns False, it could not begin, and its result is None.
+Call = Callable[[Done, float], bool | None]
 type Steps[T] = Generator[Sequence[Call], list[Any], T]
 
 
@@ -40,12 +41,18 @@ class Task:
         self._unstarted_calls: list[tuple[int, Call]] = []  # each with the index of its result
         self._call_results: Any = None  # what the generator is resumed with
         self._calls_in_progress = 0  # calls under way
+        self._is_starting_calls = False
         self._on_tick: Done | None = None
         self.now = float("-inf")
 
     @property
     def is_idle(self) -> bool:
         return self._steps is None
+
+    @property
+    def awaits_tick(self) -> bool:
+        """Whether the generator is between two steps, and would take the next at a `tick`."""
+        return self._on_tick is not None
 
     def start(self, steps: Steps[None], now: float) -> None:
         """Replace the current generator with a new one, and run that until it has to wait."""
@@ -84,7 +91,18 @@ class Task:
         """
         self.now = now
         while self._steps is not None:
-            self._start_calls(now)
+            # Start the calls that the generator has yielded, with at most MAX_CALLS in progress.
+            self._is_starting_calls = True
+            while self._unstarted_calls and self._calls_in_progress < MAX_CALLS:
+                result_index, call = self._unstarted_calls.pop()
+                self._calls_in_progress += 1
+                has_started = call(partial(self._finish_call, self._steps, result_index), now)
+                if has_started is False:
+                    self._calls_in_progress -= 1
+            self._is_starting_calls = False
+
+            if self._steps is None:
+                return  # One of the calls has cancelled the task.
             if self._calls_in_progress:
                 return  # As each call ends, `_finish_call` stores its result and calls this again.
 
@@ -97,15 +115,6 @@ class Task:
                 self._unstarted_calls = list(enumerate(calls))
                 self._call_results = [None] * len(calls)
 
-    def _start_calls(self, now: float) -> None:
-        """Start the calls that the generator has yielded, with at most MAX_CALLS in progress."""
-        while self._unstarted_calls and self._calls_in_progress < MAX_CALLS:
-            result_index, call = self._unstarted_calls.pop()
-            on_result = partial(self._finish_call, self._steps, result_index)
-            has_started = call(on_result, now)
-            if has_started:
-                self._calls_in_progress += 1
-
     def _finish_call(
         self, steps: Steps[None] | None, result_index: int, result: Any, now: float
     ) -> None:
@@ -115,4 +124,5 @@ class Task:
 
         self._calls_in_progress -= 1
         self._call_results[result_index] = result
-        self._resume(now)
+        if not self._is_starting_calls:  # Otherwise `_resume` is running, and goes on by itself.
+            self._resume(now)

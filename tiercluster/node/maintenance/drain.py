@@ -23,8 +23,8 @@ without this node, while it was DOWN, is closed in the same way.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator
+from dataclasses import dataclass, field
 from functools import partial
 
 from tiercluster.cluster.protocol.routing import slot_of
@@ -34,6 +34,7 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.messages import DrainDone
+from tiercluster.node.common.tasks import Done, Steps, Task
 from tiercluster.node.common.tier_index import COLD, HOT, TIER_INDEXES, WARM, TierIndex
 from tiercluster.node.peers.replication.backfill import OUTAGE_S
 from tiercluster.node.peers.replication.reconciler import Reconciler
@@ -62,7 +63,6 @@ class _Drain:
         tier_index: The tier, as an index into TIERS.
         generation: The generation of the tier that is being drained.
         evacuation: Moves the entries; None for cold.
-        reported_at: When ``result`` was last sent to the control worker.
     """
 
     tier_index: TierIndex
@@ -71,7 +71,7 @@ class _Drain:
     began_at: float
     readable_at: float  # when the tier was last readable, or the drain began
     result: DrainDone | None = None  # set when the tier begins to close
-    reported_at: float | None = None
+    task: Task = field(default_factory=Task)
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -159,13 +159,15 @@ class Drains(Job):
         if unreported_result is not None and self._losses_accounted_for is not None:
             self._losses_accounted_for -= unreported_result.left_behind
 
-        self._drains[tier_index] = _Drain(
+        drain = _Drain(
             tier_index=tier_index,
             generation=generation,
             evacuation=self._make_evacuation(tier_index),
             began_at=now,
             readable_at=now,
         )
+        self._drains[tier_index] = drain
+        drain.task.start(self._run(drain), now)
 
     @property
     def _loss_count(self) -> int:
@@ -203,7 +205,9 @@ class Drains(Job):
         """Advance all drains by one step, and look after the tiers that are already drained."""
         self._is_moving = False
         for drain in list(self._drains.values()):
-            self._advance(drain, now)
+            if self._tier_health.tiers[drain.tier_index].is_readable:
+                drain.readable_at = now
+            drain.task.tick(now)
 
         # A drained tier is closed, and its remaining entries are removed, a batch at a time.
         self._is_emptying_closed_tier = False
@@ -211,7 +215,8 @@ class Drains(Job):
             is_open = tier.drained_generation is None
             if is_open:
                 # The cluster may have declared the tier drained while this node was down.
-                self._close_if_already_drained(tier_index, now)
+                if self._tier_health.is_drained(tier_index) and not self.view.is_of_predecessor:
+                    self._close_tier(tier_index, lambda outcome, at: None, now)
                 continue
 
             is_empty = self._remove_closed_entries(tier_index)
@@ -220,31 +225,40 @@ class Drains(Job):
             else:
                 self._is_emptying_closed_tier = True
 
-    def _close_if_already_drained(self, tier_index: TierIndex, now: float) -> None:
-        """Close a tier that the cluster has declared drained without this node's help."""
-        if self._tier_health.is_drained(tier_index) and not self.view.is_of_predecessor:
-            self._close_tier(tier_index, on_closed=lambda closed_at: None, now=now)
+    def _run(self, drain: _Drain) -> Steps[None]:
+        """Move a tier's entries elsewhere, close the tier, and tell the cluster that it is done."""
+        task = drain.task
+        while True:
+            yield [task.next_tick]
+            self._move(drain, task.now)
+            if not self._has_finished_moving(drain):
+                continue
 
-    def _advance(self, drain: _Drain, now: float) -> None:
-        """Take the next step of a drain.
+            # Wait until the entries and the parts of large values are safe. That is pointless once
+            # a forced drain has timed out, or the tier has long been unreadable.
+            are_entries_safe = self._are_entries_safe(drain)
+            is_all_safe = are_entries_safe and self._are_parts_moved(drain)
+            is_tier_dead = task.now > drain.readable_at + OUTAGE_S
+            if not (is_all_safe or is_tier_dead or self._has_timed_out(drain)):
+                continue
 
-        A drain first moves the entries elsewhere, then closes the tier, and finally reports to the
-        cluster that it is done.
-        """
-        if self._tier_health.tiers[drain.tier_index].is_readable:
-            drain.readable_at = now
+            # If the whole node is drained, other members have just taken over its slots. Closing a
+            # tier changes the tier map, which would slow them down, so wait a moment.
+            me = self.view.me
+            is_handed_over = me is not None and me.handed_over and not self._has_timed_out(drain)
+            if not is_handed_over or task.now >= drain.began_at + AFTER_HAND_OVER_S:
+                break
 
-        if drain.reported_at is not None:
-            # Repeat the report until the tier map shows that the drain is over.
-            if now >= drain.reported_at + REPORT_AGAIN_S:
-                self._report(drain, now)
-            return
+        is_replicated = are_entries_safe and self._is_replicated_disk(drain.tier_index)
+        drain.result = self._count_result(drain, has_other_copies=is_handed_over or is_replicated)
+        yield [partial(self._close_tier, drain.tier_index)]
 
-        is_closing = drain.result is not None
-        if not is_closing:
-            self._move(drain, now)
-            if self._has_finished_moving(drain):
-                self._close_if_ready(drain, now)
+        # The control worker proposes `Drained`. Repeat the report until the map ends this drain.
+        while True:
+            self.outbox.control(drain.result)
+            report_again_at = task.now + REPORT_AGAIN_S
+            while task.now < report_again_at:
+                yield [task.next_tick]
 
     def _move(self, drain: _Drain, now: float) -> None:
         """Move the next batch of entries from a memory tier down to the next tier.
@@ -387,29 +401,6 @@ class Drains(Job):
         could_be_accepted_later = self._has_replicas and bool(self.view.others_up)
         return not (self.part_replicator.stranded_count and could_be_accepted_later)
 
-    def _close_if_ready(self, drain: _Drain, now: float) -> None:
-        """Finish a drain by closing its tier, once the entries are safe or waiting is pointless."""
-        are_entries_safe = self._are_entries_safe(drain)
-        is_all_safe = are_entries_safe and self._are_parts_moved(drain)  # parts of large values
-        if not (is_all_safe or self._is_waiting_pointless(drain, now)):
-            return
-
-        # If the whole node is drained, other members have just taken over its slots. Closing a tier
-        # changes the tier map, which would slow them down, so wait a moment.
-        me = self.view.me
-        is_handed_over = me is not None and me.handed_over and not self._has_timed_out(drain)
-        if is_handed_over and now < drain.began_at + AFTER_HAND_OVER_S:
-            return
-
-        is_replicated = are_entries_safe and self._is_replicated_disk(drain.tier_index)
-        drain.result = self._count_result(drain, has_other_copies=is_handed_over or is_replicated)
-        self._close_tier(drain.tier_index, partial(self._report, drain), now)
-
-    def _is_waiting_pointless(self, drain: _Drain, now: float) -> bool:
-        """Return whether a forced drain has timed out, or the tier has long been unreadable."""
-        is_tier_dead = now > drain.readable_at + OUTAGE_S
-        return is_tier_dead or self._has_timed_out(drain)
-
     def _has_timed_out(self, drain: _Drain) -> bool:
         """Return whether the tier map says that a forced drain has run out of time."""
         record = self._tier_health.tiers[drain.tier_index].record
@@ -465,43 +456,26 @@ class Drains(Job):
         self._losses_accounted_for = self._loss_count
         return unreported_count
 
-    def _close_tier(
-        self, tier_index: TierIndex, on_closed: Callable[[float], None], now: float
-    ) -> None:
-        """Discard a tier's entries and stop using it. Then call ``on_closed`` with the time."""
+    def _close_tier(self, tier_index: TierIndex, on_closed: Done, now: float) -> None:
+        """Discard a tier's entries and stop using it. Then call ``on_closed``."""
         self._entries_in_closed_tiers += self.store.count(tier_index)
         self.store.abandon(tier_index)
         self._tier_health.close(tier_index)
         self.store.note_tier_changes()
-        if tier_index == COLD:
-            self._close_store(on_closed, now)
-        else:
-            on_closed(now)
+        if tier_index != COLD:
+            on_closed(None, now)
+            return
 
-    def _close_store(self, on_closed: Callable[[float], None], now: float) -> None:
-        """Wipe and close the store on disk, so that the operator can remove the disk.
-
-        The wipe keeps old entries from coming back if the disk is put in again. A separate process
-        does the disk's I/O. If that process hangs, it is killed, so that it releases its files.
-        """
-
-        def finish(outcome: ColdResult, now: float) -> None:
-            on_closed(now)
-
+        # Wipe the store, so that no old entries come back if the disk is put in again. Then close
+        # it, so that the operator can remove the disk. A cold process that hangs is killed.
         def finish_or_kill(outcome: ColdResult, now: float) -> None:
             if isinstance(outcome, Failure) and outcome.kind in _NOT_CARRIED_OUT:
-                self.cold_queue.submit(ColdKill, finish, now)
+                self.cold_queue.submit(ColdKill, on_closed, now)
             else:
-                on_closed(now)
+                on_closed(outcome, now)
 
         self.cold_queue.submit(partial(ColdOpen, wipe=True), _ignore, now)
         self.cold_queue.submit(ColdClose, finish_or_kill, now)
-
-    def _report(self, drain: _Drain, now: float) -> None:
-        """Send the drain's result to the control worker, which proposes `Drained`."""
-        drain.reported_at = now
-        assert drain.result is not None
-        self.outbox.control(drain.result)
 
     def _reopen_if_cancelled(self, tier_index: TierIndex, now: float) -> None:
         """Put a closed tier back into use, empty, if its drain was cancelled just as it ended."""

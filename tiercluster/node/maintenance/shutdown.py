@@ -3,15 +3,12 @@
 A clean stop writes an index of the entries, and a marker that tells it from a crash. Persistent
 entries are already in the ledger, a database on that disk. Changes that the ledger has not
 received are saved elsewhere, as missed changes.
-
-sweeping --> moving --all moved, or the grace is over--> flushing --> closing --> over
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from enum import Enum, auto
 from functools import partial
 
 from tiercluster.cluster.protocol.messages import SlotHistory
@@ -24,6 +21,7 @@ from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.failures import Failure
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.messages import StoreClosed
+from tiercluster.node.common.tasks import Steps, Task
 from tiercluster.node.common.tier_index import COLD, HOT
 from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.failover.disk_speed import SLOWEST_BYTES_PER_S
@@ -58,22 +56,6 @@ SLOTS_SWEPT_PER_TICK = 128  # slots swept for expired entries per tick
 STOP_STEP_BYTES = 4 * 2**20  # per tick
 
 
-class _Phase(Enum):
-    """The steps of a `Shutdown`, in order."""
-
-    SERVING = auto()
-    SWEEPING = auto()
-    MOVING = auto()
-    FLUSHING = auto()
-    CLOSING = auto()
-    OVER = auto()
-
-
-# These are read in every turn, and globals are faster than members of an enum.
-_SERVING = _Phase.SERVING
-_OVER = _Phase.OVER
-
-
 @dataclass(frozen=True)
 class _CleanStop:
     """What is written when the disk store is closed. Without a marker, it looks like a crash.
@@ -95,6 +77,7 @@ class Shutdown(Job):
     """Saves a stopping node's entries: moves them from memory to cold, and closes the store.
 
     Attributes:
+        is_begun: Whether `begin` was called.
         snapshot: The slots that the node stored, and its tier map, when `freeze` froze the store.
         closed: How many entries were saved and lost; None until the store is closed.
     """
@@ -112,8 +95,8 @@ class Shutdown(Job):
     outbox: Outbox
 
     def __post_init__(self) -> None:
-        self._phase = _Phase.SERVING
-        self._swept_slots = 0  # how many slots have been cleared of expired entries
+        self._task = Task()
+        self.is_begun = False
         self._evacuations: list[Evacuation] = []  # each moves one memory tier's entries to disk
         self.closed: StoreClosed | None = None  # the final report
 
@@ -137,14 +120,12 @@ class Shutdown(Job):
         self._change_logs: list[SlotHistory] = []  # the keys that absent nodes have missed
 
     @property
-    def is_begun(self) -> bool:
-        return self._phase is not _SERVING
-
-    is_busy = is_begun  # until the process ends
+    def is_busy(self) -> bool:
+        return self.is_begun  # until the process ends
 
     @property
     def is_over(self) -> bool:
-        return self._phase is _OVER
+        return self.closed is not None
 
     def freeze(
         self,
@@ -201,10 +182,11 @@ class Shutdown(Job):
 
     def begin(self, now: float, grace_s: float) -> None:
         """Start saving; call `freeze` first. Saving ends after ``grace_s`` without progress."""
-        if self._phase is _Phase.SERVING:
+        if not self.is_begun:
+            self.is_begun = True
             self._deadline = now + grace_s
             self._grace_s = grace_s
-            self._phase = _Phase.SWEEPING
+            self._task.start(self._save_and_close(), now)
 
     def extend_timeouts(self, seconds: float) -> None:
         """Extend the deadline by a time in which the shard did not run.
@@ -229,158 +211,34 @@ class Shutdown(Job):
         return now >= self._deadline
 
     def tick(self, now: float) -> None:
-        """Do the next step of the shutdown.
+        self._task.tick(now)
 
-        The steps are to drop the expired entries (SWEEPING), to move the others from memory to disk
-        (MOVING), and to wait for those writes (FLUSHING). A node that is still opening its disk
-        waits for that first, so that the entries already there are not lost.
-        """
-        match self._phase:
-            case _Phase.SERVING | _Phase.CLOSING | _Phase.OVER:
-                pass
-            case _Phase.SWEEPING if self.startup.is_reading(now):
-                # The disk is still being read after the start, which counts as progress.
-                self._deadline = now + self._grace_s
-            case _Phase.SWEEPING if self.startup.is_opening and not self._has_stalled(now):
-                pass  # Keep waiting for the disk.
-            case _Phase.SWEEPING:
-                self._sweep_next_slots(now)
-            case _Phase.MOVING:
-                self._move_next_batch(now)
-            case _Phase.FLUSHING:
-                self._flush(now)
+    def _save_and_close(self) -> Steps[None]:
+        """Save what can be saved, close the disk store, and report how many entries were lost."""
+        task = self._task
+        yield from self._save()
 
-    def _sweep_next_slots(self, now: float) -> None:
-        """Remove expired entries from the next slots, so that no time is spent on saving them."""
-        for _ in range(SLOTS_SWEPT_PER_TICK):
-            self.sweep.sweep_slot(now)
-        self._swept_slots += SLOTS_SWEPT_PER_TICK
-
-        if not self.store.is_disk_writable:
-            self._close(now)  # Nothing more can be saved.
-        elif self._swept_slots >= SLOTS:
-            self._begin_to_move()
-
-    def _begin_to_move(self) -> None:
-        """Start to move the entries of both memory tiers to disk, where they survive the exit."""
-        self._phase = _Phase.MOVING
-        self._evacuations = [
-            HotEvacuation(self.store, self.tiering),
-            WarmEvacuation(self.store, self.block_writer),
-        ]
-
-    def _move_next_batch(self, now: float) -> None:
-        """Move a batch of entries to the disk. Start flushing once no more can be moved."""
-        for evacuation in self._evacuations:
-            evacuation.step(STOP_STEP_BYTES, now)
-
-        is_done = all(evacuation.is_done for evacuation in self._evacuations)
-        if is_done or self._has_stalled(now) or not self.store.is_disk_writable:
-            self._phase = _Phase.FLUSHING
-
-    def _flush(self, now: float) -> None:
-        """Close the store once all pending writes are on disk, or the disk has stopped working."""
-        store = self.store
-        if self._has_stalled(now) or not store.is_disk_writable:
-            self._close(now)
-            return
-
-        has_entries_in_memory = store.count(HOT) > 0 or store.warm.blocks.size_bytes > 0
-        if has_entries_in_memory:
-            # A read that finished late has brought an entry back from the disk.
-            self._begin_to_move()
-            return
-
-        are_blocks_written = not self.block_writer.is_busy and self.cold_queue.is_empty
-        if are_blocks_written and self.ledger_writer.is_flushed:
-            self._trim_or_close(now)
-
-    def _trim_or_close(self, now: float) -> None:
-        """Close the store, unless the disk is over its size limit and must be trimmed first.
-
-        The block log shares the disk with the ledger, whose last commits may have exceeded the
-        limit. The log must shrink before its index is saved, or the disk would stay too full until
-        the next start.
-        """
-        budget = self.store.budget
-        is_disk_over_limit = budget.has_parts_or_rows and budget.used_bytes > budget.capacity
-        must_shrink_log = is_disk_over_limit and budget.log_bytes > budget.log_target
-        if not must_shrink_log:
-            self._close(now)
-            return
-
-        # Wait until the space of removed entries is released, or live ones could be evicted for it.
-        if not self.store.packed.leaves_to_release:
-            self.block_writer.shrink_log_for_other_data(now)
-
-    def _close(self, now: float) -> None:
-        """Close the disk store, saving its index and a clean-shutdown marker if possible.
-
-        The disk answers asynchronously, and `_report_closed` then finishes the shutdown.
-        """
-        self._phase = _Phase.CLOSING
+        # Close the store, with its index and the marker of a clean stop if possible.
         self.ledger_writer.stop()
-        clean_stop = self._build_marker_and_index(now)
-        on_closed = partial(
-            self._report_closed,
-            clean_stop=clean_stop,
-            saved_count=self._count_saved_entries(clean_stop),
-            total_count=self._count_entries_to_save(),
-        )
-
-        make_request = partial(ColdClose, marker=clean_stop.marker, index=clean_stop.index)
-        timeout_s = self._close_timeout_s(len(clean_stop.index), now)
-        self.cold_queue.submit(make_request, on_closed, now, timeout_s)
-
-    def _close_timeout_s(self, index_bytes: int, now: float) -> float:
-        """Return how long the disk may take to write an index of this size, and to close.
-
-        If the disk hangs, the shutdown has already waited for it. That time is subtracted, because
-        `docker stop` kills the process after 10 s.
-        """
-        last_progress_at = self._deadline - self._grace_s  # Progress renews the deadline.
-        already_waited_s = now - last_progress_at
-        closing_s = max(SERVICE_DEADLINE_S - already_waited_s, SYNC_ALLOWANCE_S)
-        return closing_s + index_bytes / SLOWEST_BYTES_PER_S
-
-    def _count_saved_entries(self, clean_stop: _CleanStop) -> int:
-        """Return how many entries the next process will find, if closing the store succeeds."""
-        if clean_stop.marker is None and not self.startup.has_crashed:
-            return 0
-
-        if self.startup.saved_entry_count:
-            # The previous process's entries were never loaded, and are still on the disk.
-            return self.startup.saved_entry_count
-        return self.store.log.count + self._committed_rows
-
-    def _count_entries_to_save(self) -> int:
-        """Return how many entries a stop without any loss would save."""
+        clean_stop = self._build_marker_and_index(task.now)
+        saved_count = self._count_saved_entries(clean_stop)
         removed_since_freeze = self.store.removed_counts.total() - self._removed_before_freeze
-        return self.store.entry_count + removed_since_freeze + self.startup.saved_entry_count
+        total_count = self.store.entry_count + removed_since_freeze + self.startup.saved_entry_count
 
-    def _report_closed(
-        self,
-        outcome: ColdResult,
-        now: float,
-        *,
-        clean_stop: _CleanStop,
-        saved_count: int,
-        total_count: int,
-    ) -> None:
-        """Finish the shutdown by reporting how many entries were saved, and how many were lost.
+        command = partial(ColdClose, marker=clean_stop.marker, index=clean_stop.index)
+        timeout_s = self._close_timeout_s(len(clean_stop.index), task.now)
+        outcome: ColdResult
+        (outcome,) = yield [self.cold_queue.call(command, timeout_s)]
 
-        Args:
-            outcome: The disk's answer to the request to close.
-            now: Monotonic seconds.
-            clean_stop: The marker of a clean stop and the index that the disk was asked to write.
-            saved_count: How many entries are on the disk, if it has closed successfully.
-            total_count: How many entries a stop without any loss would have saved.
-        """
         has_marker = clean_stop.marker is not None and not isinstance(outcome, Failure)
-        saved_count = self._correct_saved_count(saved_count, outcome)
+        if isinstance(outcome, Failure):
+            saved_count = 0
+        elif isinstance(outcome, ColdWritten):
+            # The oldest blocks may have been evicted to make room for the index.
+            saved_count -= self.store.packed.evict_from_log(min(outcome.oldest, self.store.log.end))
 
         # Changes that never reached the ledger go into the report, to be saved in a separate file.
-        missed_changes = self._collect_missed_changes(now)
+        missed_changes = self._collect_missed_changes(task.now)
         if missed_changes is None:
             # Pass on any changes that the previous process saved, and this one has not used.
             missed_changes = self.startup.missed_changes
@@ -402,19 +260,92 @@ class Shutdown(Job):
             has_marker=has_marker,
             has_ledger=self.store.ledger_index.is_used,
         )
-        self._phase = _Phase.OVER
         self.outbox.control(self.closed)
 
-    def _correct_saved_count(self, planned_count: int, outcome: ColdResult) -> int:
-        """Return how many of the entries that were to be saved are on the disk after it closed."""
-        if isinstance(outcome, Failure):
+    def _save(self) -> Steps[None]:
+        """Move the entries in memory to the disk, until all are written or the disk has stopped."""
+        task = self._task
+        store = self.store
+
+        # Remove the expired entries, so that no time is spent on saving them. A node that is still
+        # opening its disk waits for that first, or the entries already there would be lost.
+        swept_slots = 0
+        while swept_slots < SLOTS:
+            yield [task.next_tick]
+            if self.startup.is_reading(task.now):
+                self._deadline = task.now + self._grace_s  # Reading counts as progress.
+                continue
+            if self.startup.is_opening and not self._has_stalled(task.now):
+                continue
+
+            for _ in range(SLOTS_SWEPT_PER_TICK):
+                self.sweep.sweep_slot(task.now)
+            swept_slots += SLOTS_SWEPT_PER_TICK
+            if not store.is_disk_writable:
+                return
+
+        yield from self._move_to_disk()
+
+        # Wait until all writes are on the disk.
+        while True:
+            yield [task.next_tick]
+            if self._has_stalled(task.now) or not store.is_disk_writable:
+                return
+            if store.count(HOT) > 0 or store.warm.blocks.size_bytes > 0:
+                yield from self._move_to_disk()  # A late read has brought an entry back to memory.
+                continue
+
+            are_blocks_written = not self.block_writer.is_busy and self.cold_queue.is_empty
+            if not (are_blocks_written and self.ledger_writer.is_flushed):
+                continue
+
+            # The ledger's last commits may have taken the disk over its limit. The log must then
+            # shrink before its index is saved, or the disk would stay too full while stopped.
+            budget = store.budget
+            is_over_limit = budget.has_parts_or_rows and budget.used_bytes > budget.capacity
+            if not is_over_limit or budget.log_bytes <= budget.log_target:
+                return
+
+            # Until the space of removed entries is released, live ones could be evicted for it.
+            if not store.packed.leaves_to_release:
+                self.block_writer.shrink_log_for_other_data(task.now)
+
+    def _move_to_disk(self) -> Steps[None]:
+        """Move the entries of both memory tiers to disk, a batch in each tick."""
+        self._evacuations = [
+            HotEvacuation(self.store, self.tiering),
+            WarmEvacuation(self.store, self.block_writer),
+        ]
+        while True:
+            yield [self._task.next_tick]
+            now = self._task.now
+            for evacuation in self._evacuations:
+                evacuation.step(STOP_STEP_BYTES, now)
+
+            is_done = all(evacuation.is_done for evacuation in self._evacuations)
+            if is_done or self._has_stalled(now) or not self.store.is_disk_writable:
+                return
+
+    def _close_timeout_s(self, index_bytes: int, now: float) -> float:
+        """Return how long the disk may take to write an index of this size, and to close.
+
+        If the disk hangs, the shutdown has already waited for it. That time is subtracted, because
+        `docker stop` kills the process after 10 s.
+        """
+        last_progress_at = self._deadline - self._grace_s  # Progress renews the deadline.
+        already_waited_s = now - last_progress_at
+        closing_s = max(SERVICE_DEADLINE_S - already_waited_s, SYNC_ALLOWANCE_S)
+        return closing_s + index_bytes / SLOWEST_BYTES_PER_S
+
+    def _count_saved_entries(self, clean_stop: _CleanStop) -> int:
+        """Return how many entries the next process will find, if closing the store succeeds."""
+        if clean_stop.marker is None and not self.startup.has_crashed:
             return 0
-        if isinstance(outcome, ColdWritten):
-            # The oldest blocks may have been evicted to make room for the index.
-            oldest_serial = min(outcome.oldest, self.store.log.end)
-            evicted_count = self.store.packed.evict_from_log(oldest_serial)
-            return planned_count - evicted_count
-        return planned_count
+
+        if self.startup.saved_entry_count:
+            # The previous process's entries were never loaded, and are still on the disk.
+            return self.startup.saved_entry_count
+        return self.store.log.count + self._committed_rows
 
     def _collect_missed_changes(self, now: float) -> MissedChanges | None:
         """Collect the changes of persistent entries that have not reached the ledger on disk.

@@ -29,6 +29,19 @@ def test_nothing_of_a_cancelled_generator_reaches_the_next() -> None:
     assert len(begun) == MAX_CALLS
 
 
+def test_calls_may_finish_at_once_without_deepening_the_stack() -> None:
+    results: list[object] = []
+
+    def steps() -> Steps[None]:
+        for _ in range(5000):
+            results.extend((yield [lambda done, now: done("a", now), lambda done, now: False]))
+
+    task = Task()
+    task.start(steps(), 0.0)
+    assert results == ["a", None] * 5000
+    assert task.is_idle
+
+
 def test_a_condition_is_checked_at_the_start_and_once_in_each_tick() -> None:
     answers = iter([False, False, True])
     task = Task()

@@ -33,6 +33,7 @@ from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.cold_messages import DEFAULT_READ_TIMEOUT_S
 from tiercluster.node.common.jobs import Counters, Job
+from tiercluster.node.common.tasks import Call, Done, Steps, Task
 from tiercluster.node.common.tier_index import GONE, HOT, REMOTE
 from tiercluster.node.store.background import (
     QUIET_S,
@@ -71,6 +72,7 @@ PAUSE_S = 0.05  # after a page that could not be read
 PAUSE_AFTER_REPAIR_S = 0.2  # for which a backfill waits after a repair, as more are likely to come
 
 _THIS_NODE = ""  # the node of the job in which the owner backfills itself
+_BEFORE_FIRST_TICK = 0.0  # as the time at which a job starts, since it begins by waiting
 _READ_TIMEOUT_S = 2 * DEFAULT_READ_TIMEOUT_S  # for the lookup of one step's values
 
 
@@ -85,11 +87,9 @@ class _BackfillJob:
             the request, because the copying repairs only earlier losses.
         page_slots: The slots of the current page.
         position: Where the current page ends, and the next one begins.
-        keys: The keys of the current page that are still to be copied.
-        prefetched: Records that the listing has read from disk, and that need not be read again.
         requested_keys: In a repair, which has no slots, the keys that are still to be copied.
         comparison: What the replica already has of this page, and perhaps of the next ones.
-        is_busy: Whether a step is in progress.
+        task: Takes the steps. It is given a tick only when the next step is allowed.
         next_step_at: The earliest time for the next step.
         uncharged_work_s: The estimated seconds of work in the current step that have not yet been
             charged to the time budget for background work.
@@ -100,11 +100,9 @@ class _BackfillJob:
     loss_numbers: dict[int, int] = field(default_factory=dict)
     page_slots: list[int] = field(default_factory=list)
     position: int = 0
-    keys: Keys = field(default_factory=list)
-    prefetched: Fetched = field(default_factory=dict)
     requested_keys: dict[bytes, None] = field(default_factory=dict)
     comparison: DiskComparison | None = None
-    is_busy: bool = False
+    task: Task = field(default_factory=Task)
     next_step_at: float = 0.0
     uncharged_work_s: float = 0.0
 
@@ -166,8 +164,11 @@ class Backfill(Job):
         stream_epoch = self.sender.epoch(node)
         job = self._backfills.get(node)
         if job is None or job.epoch != stream_epoch:  # A job ends with its replication stream.
+            if job is not None:
+                job.task.cancel()
             job = _BackfillJob(node, stream_epoch)
             self._backfills[node] = job
+            job.task.start(self._run_backfill(job), _BEFORE_FIRST_TICK)
 
         # A slot whose copying has already started keeps its earlier number. Otherwise:
         # 1. We send half of the slot. The receiver loses those entries, and asks again.
@@ -188,7 +189,12 @@ class Backfill(Job):
         if node != _THIS_NODE and not self.sender.epoch(node):
             return  # There is no stream to that replica.
 
-        job = self._repairs.setdefault(node, _BackfillJob(node, epoch=0))
+        job = self._repairs.get(node)
+        if job is None:
+            job = _BackfillJob(node, epoch=0)
+            self._repairs[node] = job
+            job.task.start(self._run_repair(job), _BEFORE_FIRST_TICK)
+
         room = max(MAX_WANTED - len(job.requested_keys), 0)
         job.requested_keys |= dict.fromkeys(keys[:room])
 
@@ -197,6 +203,8 @@ class Backfill(Job):
 
         Nodes that still lack entries will ask again.
         """
+        for job in (*self._backfills.values(), *self._repairs.values()):
+            job.task.cancel()
         self._backfills.clear()
         self._repairs.clear()
         self._next_search_at = 0.0
@@ -227,7 +235,9 @@ class Backfill(Job):
     def _can_take_step(self, job: _BackfillJob, now: float) -> bool:
         """Return whether a job's previous step has ended, and its receiver is ready for more."""
         sender = self.sender
-        if job.is_busy or now < job.next_step_at or now < sender.backfill_paused_until(job.node):
+        if not job.task.awaits_tick:
+            return False
+        if now < job.next_step_at or now < sender.backfill_paused_until(job.node):
             return False
 
         # Clients' writes queue behind the copies, so only one step may be in the stream at a time.
@@ -262,113 +272,81 @@ class Backfill(Job):
         if self._completeness.incomplete and _THIS_NODE not in self._backfills:
             self._begin_own_backfill(now)
 
+        # A repair goes first, because the keys that a node has asked for are valuable.
         for job in list(self._repairs.values()):
-            self._advance_repair(job, now)
+            backfill = self._backfills.get(job.node)
+            if backfill is not None:
+                # Pause the backfill. It must then ask again which entries the node already has.
+                backfill.next_step_at = now + PAUSE_AFTER_REPAIR_S
+                backfill.comparison = None
+
+            is_still_replica = job.node == _THIS_NODE or self.sender.epoch(job.node) != 0
+            is_done = not job.requested_keys and job.task.awaits_tick and now >= job.next_step_at
+            if is_done or not is_still_replica:
+                self._repairs.pop(job.node).task.cancel()
+            elif self._can_take_step(job, now):
+                job.task.tick(now)
+
         for job in list(self._backfills.values()):
-            self._advance_backfill(job, now)
+            is_receiver_full = self._receiver_pressure(job) & Pressure.NO_ROOM
+            is_same_stream = job.epoch > 0 and job.epoch == self.sender.epoch(job.node)
+            has_stream = job.node == _THIS_NODE or is_same_stream
+            if not job.loss_numbers or is_receiver_full or not has_stream:
+                self._backfills.pop(job.node).task.cancel()
+            elif self._can_take_step(job, now):
+                job.task.tick(now)
 
-    def _advance_backfill(self, job: _BackfillJob, now: float) -> None:
-        """Start a backfill's next step if it is time, or drop the job if it cannot continue.
+    def _run_repair(self, job: _BackfillJob) -> Steps[None]:
+        """Copy the keys that a node has asked for, a batch in each step."""
+        task = job.task
+        while True:
+            yield [task.next_tick]
+            batch_size = self._step_limits(job, task.now).entries
+            keys = [(key, slot_of(key)) for key in islice(job.requested_keys, batch_size)]
+            outcomes = yield from self._look_up(job, keys, fetched={}, is_repair=True)
 
-        A step either lists the next page of keys, or reads the values of the current page.
+            # A key that could not be read stays in the queue. But if no key at all could be read,
+            # give up on the batch. The receiver has to ask again.
+            is_giving_up = all(outcome is TRY_LATER for outcome in outcomes)
+            keys_in_flight = self._keys_in_flight()
+            for (key, slot), outcome in zip(keys, outcomes, strict=True):
+                if is_giving_up or outcome is not TRY_LATER:
+                    del job.requested_keys[key]
+                if not self.store.owned[slot] or not isinstance(outcome, Found):
+                    continue  # The slot has moved away, or the entry is missing or unreadable.
+
+                # If this node repairs itself, it needs only the values that came from a replica.
+                if job.node != _THIS_NODE or outcome.tier_index == REMOTE:
+                    self._copy_entry(job, key, slot, outcome, keys_in_flight, task.now)
+
+            self._charge_for_step(job, task.now)
+            self.tiering.make_room(task.now)
+
+    def _look_up(
+        self, job: _BackfillJob, keys: Keys, fetched: Fetched, *, is_repair: bool
+    ) -> Steps[list[Outcome]]:
+        """Read as many of these entries as one step allows, locally or from the replicas.
+
+        ``fetched`` has the records that were just read from the disk, and need not be read again.
         """
-        remaining_slots = job.loss_numbers.keys()
-        is_finished = not remaining_slots
-        is_receiver_full = self._receiver_pressure(job) & Pressure.NO_ROOM
-        if is_finished or is_receiver_full or self._has_lost_its_stream(job):
-            del self._backfills[job.node]
-            return
 
-        if not self._can_take_step(job, now):
-            return
+        def run(done: Done, now: float) -> None:
+            query = Query(
+                keys,
+                on_outcomes=done,
+                origin=None,
+                until=now + _READ_TIMEOUT_S,
+                max_bytes=self._step_limits(job, now).size_bytes,
+                fetched=fetched,
+                asks_replicas_if_absent=is_repair,
+                reports_out_of_service=not is_repair,
+                is_background=True,
+            )
+            self.lookup.run(query, now)
 
-        job.is_busy = True
-        if job.keys:
-            self._read_values(job, now)
-        else:
-            self._list_next_keys(job, now)
-
-    def _has_lost_its_stream(self, job: _BackfillJob) -> bool:
-        """Return whether the stream in which a backfill sends its copies no longer exists."""
-        if job.node == _THIS_NODE:
-            return False
-        return job.epoch <= 0 or job.epoch != self.sender.epoch(job.node)
-
-    def _advance_repair(self, job: _BackfillJob, now: float) -> None:
-        """Take the next step of a repair, or drop the repair if it is over.
-
-        A repair copies single keys that a node has requested. Those keys are valuable, so they have
-        priority over a backfill of whole slots to the same node.
-        """
-        backfill = self._backfills.get(job.node)
-        if backfill is not None:
-            # Pause the backfill. It must then ask again which entries the node already has.
-            backfill.next_step_at = now + PAUSE_AFTER_REPAIR_S
-            backfill.comparison = None
-
-        if self._is_repair_over(job, now):
-            del self._repairs[job.node]
-        elif self._can_take_step(job, now):
-            self._read_requested_keys(job, now)
-
-    def _is_repair_over(self, job: _BackfillJob, now: float) -> bool:
-        """Return whether all requested keys are copied, or the receiver is no longer a replica."""
-        has_stream = self.sender.epoch(job.node) != 0
-        if job.node != _THIS_NODE and not has_stream:
-            return True
-
-        has_work_left = bool(job.requested_keys) or job.is_busy
-        return not has_work_left and now >= job.next_step_at
-
-    def _read_requested_keys(self, job: _BackfillJob, now: float) -> None:
-        """Start to read the next batch of the entries that a node has asked us to copy to it."""
-        limits = self._step_limits(job, now)
-        keys = [(key, slot_of(key)) for key in islice(job.requested_keys, limits.entries)]
-        query = Query(
-            keys,
-            on_outcomes=partial(self._on_repair_read, job, keys),
-            origin=None,
-            until=now + _READ_TIMEOUT_S,
-            max_bytes=limits.size_bytes,
-            asks_replicas_if_absent=True,
-            is_background=True,
-        )
-        job.is_busy = True
-        self.lookup.run(query, now)
-
-    def _on_repair_read(
-        self, job: _BackfillJob, keys: Keys, outcomes: list[Outcome], now: float
-    ) -> None:
-        """Copy the entries that a node has requested by key, once they have been read.
-
-        ``outcomes`` has the result of the lookup for each of ``keys``.
-        """
-        job.is_busy = False
-        if self._repairs.get(job.node) is not job:
-            return  # The repair has been cancelled.
-
-        self._remove_handled_keys(job, keys, outcomes)
-
-        keys_in_flight = self._keys_in_flight()
-        for (key, slot), outcome in zip(keys, outcomes, strict=True):
-            if not self.store.owned[slot] or not isinstance(outcome, Found):
-                continue  # The slot has moved away, or the entry is missing or unreadable.
-
-            # If this node repairs itself, it needs only the values that came from a replica.
-            is_already_here = job.node == _THIS_NODE and outcome.tier_index != REMOTE
-            if not is_already_here:
-                self._copy_entry(job, key, slot, outcome, keys_in_flight, now)
-
-        self._charge_for_step(job, now)
-        self.tiering.make_room(now)
-
-    def _remove_handled_keys(self, job: _BackfillJob, keys: Keys, outcomes: list[Outcome]) -> None:
-        """Remove a batch of keys from a repair's queue, except those that must be read again."""
-        # If no key at all could be read, give up on the batch. The receiver has to ask again.
-        is_giving_up = all(outcome is TRY_LATER for outcome in outcomes)
-        for (key, _slot), outcome in zip(keys, outcomes, strict=True):
-            if is_giving_up or outcome is not TRY_LATER:
-                del job.requested_keys[key]
+        outcomes: list[Outcome]
+        (outcomes,) = yield [run]
+        return outcomes
 
     def _keys_in_flight(self) -> set[bytes]:
         """Return the keys whose last change may be missing on some holder, or on its disk."""
@@ -408,234 +386,145 @@ class Backfill(Job):
             return True
         return not self.background.has_clients(now)
 
-    def _list_next_keys(self, job: _BackfillJob, now: float) -> None:
-        """Take the next step in finding out which keys to copy."""
-        self._choose_page_slots(job)
-        limits = self._step_limits(job, now)
+    def _run_backfill(self, job: _BackfillJob) -> Steps[None]:
+        """List the keys of the job's slots a page at a time, and copy each page.
 
-        if job.node == _THIS_NODE:
-            self._list_keys_of_replicas(job, limits, now)
-        else:
-            self._find_keys_missing_on_replica(job, limits, now)
-
-    def _list_keys_of_replicas(self, job: _BackfillJob, limits: BatchLimits, now: float) -> None:
-        """Ask the replicas for the next page of their keys, to fill this node's own slots."""
-        prefetched: Fetched = {}  # This listing reads no records from the local disk.
-        self.replica_reads.keys(
-            prefix=b"",
-            slots=job.page_slots,
-            first=job.position,
-            then=partial(self._on_keys_listed, job, prefetched),
-            now=now,
-            max_entries=limits.entries,
-        )
-
-    def _find_keys_missing_on_replica(
-        self, job: _BackfillJob, limits: BatchLimits, now: float
-    ) -> None:
-        """Take the next of three steps in listing the keys that a replica needs.
-
-        The replica may still have many entries on its disk. So the two nodes first compare the
-        versions of their entries.
+        Each pass through the loop is one step. A repair may discard ``job.comparison`` in between.
         """
-        comparison = job.comparison
-        if comparison is None or not comparison.slots.issuperset(job.page_slots):
-            # Step 1: ask the replica which versions it has in the slots of this page.
-            on_reply = partial(self._on_versions_offered, job)
-            self.comparisons.request_versions(job.node, job.page_slots, job.position, on_reply, now)
-        elif comparison.position < comparison.end:
-            # Step 2: compare those versions with the local disk, a part at a time.
-            on_compared = partial(self._on_versions_compared, job, comparison)
-            self.comparisons.compare(comparison, on_compared, now)
-        else:
-            # Step 3: list the local keys that the replica does not have.
-            self._list_local_keys(job, comparison, limits, now)
+        task = job.task
+        while True:
+            yield [task.next_tick]
+            limits = self._step_limits(job, task.now)
 
-    def _choose_page_slots(self, job: _BackfillJob) -> None:
-        """Select the slots that are still to be copied, from the job's position onwards."""
-        current_slot, _key_hash = split_position(job.position)
-        job.page_slots = sorted(slot for slot in job.loss_numbers if slot >= current_slot)
+            # Take the slots that are still to be copied, from the job's position onwards. If all
+            # of them lie before it, start from the beginning.
+            current_slot, _key_hash = split_position(job.position)
+            job.page_slots = sorted(slot for slot in job.loss_numbers if slot >= current_slot)
+            if not job.page_slots:
+                job.position = 0
+                job.comparison = None
+                job.page_slots = sorted(job.loss_numbers)
 
-        if not job.page_slots:
-            # All the remaining slots lie before the position, so start from the beginning.
-            job.position = 0
-            job.comparison = None
-            job.page_slots = sorted(job.loss_numbers)
+            list_keys: Call
+            comparison = job.comparison
+            if job.node == _THIS_NODE:
+                fetched: Fetched = {}
+                list_keys = partial(
+                    self.replica_reads.keys,
+                    b"",
+                    job.page_slots,
+                    job.position,
+                    max_entries=limits.entries,
+                )
+            elif comparison is None or not comparison.slots.issuperset(job.page_slots):
+                # A replica may still have many entries on its disk. Ask it for their versions.
+                request = self.comparisons.request_versions
+                (job.comparison,) = yield [partial(request, job.node, job.page_slots, job.position)]
+                job.next_step_at = task.now if job.comparison else task.now + PAUSE_S
+                continue
+            elif comparison.position < comparison.end:
+                # Compare those versions with our disk, a part at a time, and tell the replica which
+                # of its entries are current.
+                (shared_entries,) = yield [partial(self.comparisons.compare, comparison)]
+                self.comparisons.confirm_current_entries(comparison, shared_entries)
+                job.uncharged_work_s += estimate_work_s(checks=len(shared_entries))
+                remaining = END_OF_SCAN - comparison.position
+                self.background.progress.advance(("check", job.node), remaining)
+                self._charge_for_step(job, task.now)
+                continue
+            else:
+                # List our other keys in the range that has been compared.
+                listing = Listing(
+                    prefix=b"",
+                    slots=job.page_slots,
+                    first=job.position,
+                    until=comparison.end,
+                    skips=comparison.entries_to_skip,
+                    metadata_only=False,
+                    max_entries=limits.entries,
+                    max_bytes=limits.size_bytes,
+                    may_skip_failed_tiers=self.skips_failed_tiers(task.now),
+                )
+                fetched = listing.fetched
+                list_keys = partial(self.walk.keys, listing)
 
-    def _list_local_keys(
-        self, job: _BackfillJob, comparison: DiskComparison, limits: BatchLimits, now: float
-    ) -> None:
-        """List the next page of this node's keys, except those that the replica already has.
+            (page,) = yield [list_keys]
+            if page is None:
+                job.next_step_at = task.now + PAUSE_S
+                continue
 
-        The two nodes have just compared a range of their disks. The page stays within that range,
-        and leaves out the entries that were found to be the same.
+            # The page may have filled up before it reached all the slots that were chosen for it.
+            keys, job.position = page
+            job.page_slots = [slot for slot in job.page_slots if _start_of(slot) < job.position]
+            job.uncharged_work_s += PAGE_OVERHEAD_S + estimate_work_s(checks=len(keys))
+
+            is_copied = yield from self._copy_page(job, keys, fetched)
+            if not is_copied:
+                del self._backfills[job.node]  # The receiver will ask for a new backfill.
+                return
+            self._end_page(job)
+
+    def _copy_page(self, job: _BackfillJob, page: list[bytes], fetched: Fetched) -> Steps[bool]:
+        """Copy the entries of a page of keys, in as many steps as that takes.
+
+        ``fetched`` has what the listing has read from the disk, by address.
+
+        Returns:
+            False if a tier has failed since the keys were listed. The slots must then not count as
+            complete, because they would lack that tier's entries.
         """
-        listing = Listing(
-            prefix=b"",
-            slots=job.page_slots,
-            first=job.position,  # where the previous page ended
-            until=comparison.end,
-            skips=comparison.entries_to_skip,
-            metadata_only=False,
-            max_entries=limits.entries,
-            max_bytes=limits.size_bytes,
-            may_skip_failed_tiers=self.skips_failed_tiers(now),
-        )
+        task = job.task
+        keys = [(key, slot_of(key)) for key in page]
+        fetched = {address: read for address, read in fetched.items() if isinstance(read, Record)}
+        while True:
+            if job.node == _THIS_NODE:
+                keys = [(key, slot) for key, slot in keys if self._is_missing(key, slot, task.now)]
+            outcomes = yield from self._look_up(job, keys, fetched, is_repair=False)
+            if TIER_OUT_OF_SERVICE in outcomes:
+                return False
 
-        # The listing keeps the records that it reads from disk, so they need not be read twice.
-        records_read = listing.fetched
-        on_listed = partial(self._on_keys_listed, job, records_read)
-        self.walk.keys(listing, on_listed, now)
+            unread_keys: Keys = []
+            comparison = job.comparison  # has the versions on the replica's disk
+            shared_entries: list[SharedEntry] = []
+            keys_in_flight = self._keys_in_flight()
+            for (key, slot), outcome in zip(keys, outcomes, strict=True):
+                if outcome is None:
+                    continue  # The key no longer exists.
 
-    def _on_versions_offered(
-        self, job: _BackfillJob, comparison: DiskComparison | None, now: float
-    ) -> None:
-        """Save the list of versions on the replica's disk, so that those entries are not sent.
+                if isinstance(outcome, Unknown):
+                    unread_keys.append((key, slot))
+                elif comparison and comparison.replica_has(slot, outcome.version):
+                    # The replica has this version, so it only needs to be told that it is current.
+                    shared_entries.append((slot, outcome.version, outcome.expires))
+                    job.uncharged_work_s += estimate_work_s(len(outcome.value))
+                elif job.node != _THIS_NODE or outcome.tier_index == REMOTE:
+                    # When this node backfills itself, only values from a replica are new to it.
+                    self._copy_entry(job, key, slot, outcome, keys_in_flight, task.now)
 
-        If no list came, ask again after a pause.
-        """
-        job.comparison = comparison
-        job.is_busy = False
-        job.next_step_at = now if comparison else now + PAUSE_S
+            if comparison:
+                self.comparisons.confirm_current_entries(comparison, shared_entries)
+            self._charge_for_step(job, task.now)
+            self.tiering.make_room(task.now)
 
-    def _on_versions_compared(
-        self,
-        job: _BackfillJob,
-        comparison: DiskComparison,
-        shared_entries: list[SharedEntry],
-        now: float,
-    ) -> None:
-        """Tell the replica which entries on its disk are still current, and so will not be sent."""
-        job.is_busy = False
-        if self._backfills.get(job.node) is not job:
-            return  # The backfill has been cancelled.
+            if unread_keys and len(unread_keys) == len(keys):
+                job.next_step_at = task.now + PAUSE_S
+            else:
+                # Report the progress within each slot, because finishing a slot may take minutes.
+                for slot in job.page_slots:
+                    unlisted = max(_start_of(slot + 1) - job.position, 0)
+                    progress = self.background.progress
+                    progress.advance(("slot", job.node, slot), unlisted, len(unread_keys))
+            if not unread_keys:
+                return True
 
-        self.comparisons.confirm_current_entries(comparison, shared_entries)
-        job.uncharged_work_s += estimate_work_s(checks=len(shared_entries))
-        self.background.progress.advance(("check", job.node), END_OF_SCAN - comparison.position)
-        self._charge_for_step(job, now)
-
-    def _on_keys_listed(
-        self, job: _BackfillJob, fetched: Fetched, page: tuple[list[bytes], int] | None, now: float
-    ) -> None:
-        """Start to copy a page of keys that has just been listed.
-
-        Args:
-            job: The backfill.
-            fetched: What the listing has read from disk, by address.
-            page: The keys and the position of the next page, or None if the listing failed.
-            now: Monotonic seconds.
-        """
-        is_cancelled = self._backfills.get(job.node) is not job
-        if page is None or is_cancelled:
-            job.is_busy = False
-            job.next_step_at = now + PAUSE_S
-            return
-
-        keys, next_position = page
-        job.position = next_position
-        # The work is charged to the budget for background work at the end of the step.
-        job.uncharged_work_s += PAGE_OVERHEAD_S + estimate_work_s(checks=len(keys))
-
-        # The page may have filled up before it reached all the slots that were chosen for it.
-        job.page_slots = [slot for slot in job.page_slots if _start_of(slot) < next_position]
-        job.keys = [(key, slot_of(key)) for key in keys]
-        # Keep the records that were read successfully, so that they need not be read again.
-        job.prefetched = {
-            address: record for address, record in fetched.items() if isinstance(record, Record)
-        }
-
-        self._read_values(job, now)
-
-    def _read_values(self, job: _BackfillJob, now: float) -> None:
-        """Start to read the values of the page's remaining keys, locally or from the replicas."""
-        if job.node == _THIS_NODE:
-            job.keys = [(key, slot) for key, slot in job.keys if self._is_missing(key, slot, now)]
-
-        # The listing of the keys has already read some records. They are used only this once.
-        prefetched = job.prefetched
-        job.prefetched = {}
-
-        query = Query(
-            job.keys,
-            on_outcomes=partial(self._on_values_read, job),
-            origin=None,
-            until=now + _READ_TIMEOUT_S,
-            max_bytes=self._step_limits(job, now).size_bytes,
-            fetched=prefetched,
-            reports_out_of_service=True,
-            is_background=True,
-        )
-        self.lookup.run(query, now)
+            keys = unread_keys
+            fetched = {}
+            yield [task.next_tick]
 
     def _is_missing(self, key: bytes, slot: int, now: float) -> bool:
         """Whether this node has no readable entry of the key."""
         tier_index = self.store.tier_of(key, slot, now)
         return tier_index == GONE or not self.store.tier_health.tiers[tier_index].is_readable
-
-    def _on_values_read(self, job: _BackfillJob, outcomes: list[Outcome], now: float) -> None:
-        """Finish a step of a backfill, given the outcome of the lookup for each of its keys."""
-        job.is_busy = False
-        if self._backfills.get(job.node) is not job:
-            return  # The backfill has been cancelled.
-
-        # If a storage tier has failed since the keys were listed, give up, or the slot would count
-        # as complete without that tier's entries. The receiver will ask for a new backfill.
-        is_tier_out_of_service = TIER_OUT_OF_SERVICE in outcomes
-        if is_tier_out_of_service:
-            del self._backfills[job.node]
-            return
-
-        key_count = len(job.keys)
-        self._copy_found_entries(job, outcomes, now)
-        self._charge_for_step(job, now)
-        self.tiering.make_room(now)
-
-        has_made_no_progress = key_count > 0 and len(job.keys) == key_count
-        if has_made_no_progress:
-            job.next_step_at = now + PAUSE_S
-            return
-
-        self._note_progress(job)
-        if not job.keys:
-            self._end_page(job)
-
-    def _copy_found_entries(self, job: _BackfillJob, outcomes: list[Outcome], now: float) -> None:
-        """Copy the entries that a lookup has found, except those that the receiver already has.
-
-        ``outcomes`` has one item for each of ``job.keys``. Only the keys that could not be read yet
-        are left in ``job.keys``, for the next step.
-        """
-        keys = job.keys
-        job.keys = []
-        comparison = job.comparison  # has the versions on the replica's disk
-        shared_entries: list[SharedEntry] = []
-        keys_in_flight = self._keys_in_flight()
-
-        for (key, slot), outcome in zip(keys, outcomes, strict=True):
-            if outcome is None:
-                continue  # The key no longer exists.
-
-            if isinstance(outcome, Unknown):  # It could not be read yet.
-                job.keys.append((key, slot))
-            elif comparison and comparison.replica_has(slot, outcome.version):
-                # The replica has the same version, so it only needs to be told that it is current.
-                shared_entries.append((slot, outcome.version, outcome.expires))
-                job.uncharged_work_s += estimate_work_s(len(outcome.value))
-            elif job.node != _THIS_NODE or outcome.tier_index == REMOTE:
-                # When this node backfills itself, only values from a replica are new to it.
-                self._copy_entry(job, key, slot, outcome, keys_in_flight, now)
-
-        if comparison:
-            self.comparisons.confirm_current_entries(comparison, shared_entries)
-
-    def _note_progress(self, job: _BackfillJob) -> None:
-        """Report the progress within each slot, because finishing a slot may take minutes."""
-        for slot in job.page_slots:
-            unlisted_positions = max(_start_of(slot + 1) - job.position, 0)
-            self.background.progress.advance(
-                ("slot", job.node, slot), unlisted_positions, len(job.keys)
-            )
 
     def _copy_entry(
         self,
@@ -689,14 +578,8 @@ class Backfill(Job):
             job.comparison = None
         job.position %= END_OF_SCAN  # After the last slot, wrap around to the first.
 
-        self._report_copied_slots(job, finished_slots)
-
-    def _report_copied_slots(self, job: _BackfillJob, finished_slots: tuple[int, ...]) -> None:
-        """Tell the receiver of a backfill that these slots are completely copied.
-
-        When it asked for a slot, the receiver said how often it had lost entries so far (its loss
-        number). It gets that number back, to tell whether it has lost more during the copying.
-        """
+        # When it asked for a slot, the receiver said how often it had lost entries so far. It gets
+        # that loss number back, to tell whether it has lost more during the copying.
         loss_numbers = [job.loss_numbers.pop(slot) for slot in finished_slots]
         oldest_loss_number = min(loss_numbers, default=0)
         if job.node == _THIS_NODE:

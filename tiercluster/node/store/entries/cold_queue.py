@@ -43,6 +43,7 @@ from tiercluster.node.common.cold_messages import (
 from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Counters, Job
+from tiercluster.node.common.tasks import Call
 from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.failover.disk_activity import MAX_SILENCE_S, DiskActivity
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
@@ -202,6 +203,16 @@ class ColdQueue(Job):
         size_bytes = sum([len(data) for _, data in blocks])
         request_id = self._register_command(finish, now, inf, _CommandKind.WRITE, size_bytes)
         self.outbox.cold(ColdWrite(request_id, blocks, capacity_bytes))
+
+    def call(
+        self, command: Callable[[int], ColdCommand], patience_s: float = SERVICE_DEADLINE_S
+    ) -> Call:
+        """Return `submit` as a call that a `Task` can wait for. Its result is a `ColdResult`."""
+
+        def start(finish: Finish, now: float) -> None:
+            self.submit(command, finish, now, patience_s)
+
+        return start
 
     def submit(
         self,
