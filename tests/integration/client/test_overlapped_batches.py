@@ -16,11 +16,11 @@ from tiercluster.cluster.protocol import round_trip
 from tiercluster.cluster.session.session import Session
 from tiercluster.common.clock import monotonic
 from tiercluster.memoize.calls import batches, results
-from tiercluster.memoize.catalog.records import MAX_UNSAMPLED_ROWS
+from tiercluster.memoize.catalog.records import MAX_UNSAMPLED_ITEM_RESULTS
 from tiercluster.operations.operations import FillOp, Operation, PeekOp
 from tiercluster.values.keys import namespaced_key
 
-BATCH_SIZE = MAX_UNSAMPLED_ROWS + 8
+BATCH_SIZE = MAX_UNSAMPLED_ITEM_RESULTS + 8
 ITEMS = list(range(6 * BATCH_SIZE))
 FOURTH_BATCH = 3 * BATCH_SIZE  # its first item
 SHORT_TIMEOUT_S = 2.0

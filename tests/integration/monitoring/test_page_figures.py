@@ -52,7 +52,7 @@ def all_function_rows(browser: Browser) -> list[list[str]]:
 def test_a_function_with_many_results_hides_no_other(
     cluster: ClusterUnderTest, browser: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(records, "MAX_UNSAMPLED_ROWS", 12_000)  # Each result gets a record.
+    monkeypatch.setattr(records, "MAX_UNSAMPLED_ITEM_RESULTS", 12_000)  # Each result gets a record.
     with cluster.client() as client:
         client.namespaced("rows").batched(lambda numbers: numbers)(list(range(12_000)))
         for number in range(60):

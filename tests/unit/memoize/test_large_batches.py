@@ -17,18 +17,22 @@ from tests.harness.memory_node import Going, Memory
 from tiercluster import Client
 from tiercluster.client import background
 from tiercluster.embedded.background_sync import BackgroundSync
-from tiercluster.memoize.calls import batches, rows
-from tiercluster.memoize.catalog.records import MAX_UNSAMPLED_ROWS, QUICK_ROW_S, SAMPLE_ROWS
+from tiercluster.memoize.calls import batches
+from tiercluster.memoize.catalog.records import (
+    MAX_UNSAMPLED_ITEM_RESULTS,
+    QUICK_ITEM_RESULT_S,
+    SAMPLE_ITEM_RESULTS,
+)
 from tiercluster.operations.operations import OnceStoreOp, PeekOp
 from tiercluster.values.encodings import COSTLY_S
 from tiercluster.values.envelopes import is_claim
 
 from .batched import Batched
 
-ITEMS = list(range(MAX_UNSAMPLED_ROWS + 8))
+ITEMS = list(range(MAX_UNSAMPLED_ITEM_RESULTS + 8))
 UNRECORDED = ITEMS[-1]
 FACTOR = [2]
-ROW_COST_S = QUICK_ROW_S / 2
+ROW_COST_S = QUICK_ITEM_RESULT_S / 2
 
 
 class Clock:
@@ -71,7 +75,7 @@ def count_records(batched: Batched) -> int:
 def test_only_a_sample_of_quick_rows_gets_records(memory: Memory) -> None:
     batched = Batched(memory, scale, size=100)
     batched(ITEMS)
-    assert count_records(batched) == SAMPLE_ROWS
+    assert count_records(batched) == SAMPLE_ITEM_RESULTS
 
     assert batched(ITEMS).tolist() == scale(ITEMS).tolist()
     assert batched.batches == []
@@ -82,7 +86,7 @@ def test_5000_quick_misses_take_few_round_trips(memory: Memory) -> None:
     items = list(range(5000))
     batched(items)
     assert len(batched.sent()) <= 50
-    assert count_records(batched) == SAMPLE_ROWS
+    assert count_records(batched) == SAMPLE_ITEM_RESULTS
 
     assert batched(items).tolist() == scale(items).tolist()
     assert batched.batches == []
@@ -200,7 +204,9 @@ def test_listings_count_each_row_once(store: Client) -> None:
 def test_one_remaining_record_is_enough_for_a_listing(store: Client) -> None:
     cached = store.batched()(scale)
     cached(ITEMS)
-    recorded = sorted(ITEMS[:: len(ITEMS) // SAMPLE_ROWS], key=lambda item: cached.key_for([item]))
+    recorded = sorted(
+        ITEMS[:: len(ITEMS) // SAMPLE_ITEM_RESULTS], key=lambda item: cached.key_for([item])
+    )
     cached.invalidate(recorded[:-1])
     FACTOR[0] = 3
     cached([-1])  # The listing learns the function's name from this other version.
@@ -345,11 +351,11 @@ def test_a_local_cache_syncs_a_large_batch_in_the_background_even_if_it_is_cheap
 @pytest.mark.parametrize("order", ["C", "F"])
 def test_an_array_comes_back_unchanged(dtype: str, shape: tuple[int, ...], order: Any) -> None:
     array = numpy.arange(numpy.prod(shape)).reshape(shape).astype(dtype, order=order)
-    split_rows = rows.split(array, range(len(array)), (), "f")
-    stored_rows = list(rows.select_rows(dict(enumerate(split_rows))).values())
+    split_rows = item_results.split(array, range(len(array)), (), "f")
+    stored_rows = list(item_results.select_item_results(dict(enumerate(split_rows))).values())
 
-    numpy.testing.assert_array_equal(rows.part_of(stored_rows[-1]), array[-1:], strict=True)
-    joined = rows.join(stored_rows)
+    numpy.testing.assert_array_equal(item_results.part_of(stored_rows[-1]), array[-1:], strict=True)
+    joined = item_results.join(stored_rows)
     numpy.testing.assert_array_equal(joined, array, strict=True)
     assert joined.flags.writeable
     assert joined.flags.owndata
@@ -357,12 +363,12 @@ def test_an_array_comes_back_unchanged(dtype: str, shape: tuple[int, ...], order
 
 def test_packed_rows_of_different_dtypes_are_joined_like_arrays() -> None:
     parts = [numpy.ones((1, 2), "i4"), numpy.full((1, 2), 0.5, "f4")]
-    joined = rows.join([rows.split(part, [0], (), "f")[0] for part in parts])
+    joined = item_results.join([item_results.split(part, [0], (), "f")[0] for part in parts])
     numpy.testing.assert_array_equal(joined, numpy.concatenate(parts), strict=True)
 
 
 def test_other_bytes_are_not_taken_for_a_row() -> None:
-    (packed,) = rows.split(numpy.ones((1, 2), "f8"), [0], (), "f")
+    (packed,) = item_results.split(numpy.ones((1, 2), "f8"), [0], (), "f")
     assert isinstance(packed, bytes)
     assert numpy.load(io.BytesIO(packed)).tolist() == [[1, 1]]
 
@@ -370,4 +376,4 @@ def test_other_bytes_are_not_taken_for_a_row() -> None:
     bad_syntax = packed.replace(b"'<f8'", b"[(((,")
     cut_header = packed[:8] + b"\n"
     for data in (b"", b"text\n", packed[:-1], packed + b"\0", of_objects, bad_syntax, cut_header):
-        assert rows.select_rows({"row": packed, "other": data}) == {"row": packed}
+        assert item_results.select_item_results({"row": packed, "other": data}) == {"row": packed}

@@ -1,7 +1,8 @@
 """What a call does: look the result up, or run the function and store it.
 
 A key is *claimed* before its result is computed, and an invalidation meanwhile ends the claim, so
-that the outdated result is not stored. A *row* is one item's part of a batched function's result.
+that the outdated result is not stored. An *item result* is one item's part of a batched function's
+result: an element of a list, or a row of an array or a table.
 
 cached_calls    a call of a decorated function; start here
 decoration      which class implements a decorated function
@@ -9,8 +10,8 @@ key_steps       the steps of deriving a key that may wait
 computing       the lock under which a single call runs, and the `outcomes` that it can have
 call_loader     the run of the function after a single call has missed
 options         the keyword arguments of the decorators
-batches         a call of a function that takes a list, with `batch_arguments` and `rows`
-neighbours      the rows that the other items of their batch may have shaped
+batches         a call of a function that takes a list, with `batch_arguments` and `item_results`
+neighbours      the item results that the other items of their batch may have shaped
 overlap         computing one batch while a node stores the one before
 runs            one run of the function, and the checks after it
 plugins         the code that a run loads by a computed name, or that a library finds

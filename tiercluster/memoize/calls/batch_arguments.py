@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from tiercluster.memoize.code.origins import signature_of
 from tiercluster.values.classes import attributes
 
-from .rows import is_default_index, is_pandas, is_table, library_of
+from .item_results import is_default_index, is_pandas, is_table, library_of
 
 MAX_COLUMNS: Final = 64  # a larger dict or tuple is not searched for columns
 

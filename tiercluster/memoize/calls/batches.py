@@ -1,13 +1,13 @@
-"""Calls of a batched function, which takes a list of items and caches a result row for each.
+"""Calls of a batched function, which takes a list of items and caches an item result for each.
 
     derive each item's key --> read all in bulk --> split the missing ones into batches; for each:
-        claim the keys --> call the function once --> store each row if its claim is intact
+        claim the keys --> call the function once --> store each item result if its claim is intact
 
-A row is one item's part of the function's result; see `rows`. A call that cannot be split safely
-runs whole, and neither reads nor stores anything. The items of a batch are claimed and stored
-together, by the same `CacheFill` as a single call's result. A quick batch takes one round trip,
-because its keys were claimed with those of other batches, and the next batch does not wait for it
-(`overlap`). See docs/design/calls.md#batches.
+A call that cannot
+be split safely runs whole, and neither reads nor stores anything. The items of a batch are claimed
+and stored together, by the same `CacheFill` as a single call's result. A quick batch takes one
+round trip, because its keys were claimed with those of other batches, and the next batch does not
+wait for it (`overlap`). See docs/design/calls.md#batches.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from tiercluster.memoize.bugs import call_user_code, ignoring_bugs, with_bug_fal
 from tiercluster.memoize.catalog.catalog import REWRITE_INTERVAL_S
 from tiercluster.memoize.catalog.hits import Hits
 from tiercluster.memoize.catalog.kept import KeptChanges
-from tiercluster.memoize.catalog.records import SAMPLE_ROWS, is_sampled
+from tiercluster.memoize.catalog.records import SAMPLE_ITEM_RESULTS, is_sampled
 from tiercluster.memoize.catalog.reports import Explanation
 from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.memoize.code.bytecode import analyze
@@ -52,20 +52,20 @@ from tiercluster.values.envelopes import Metadata
 from tiercluster.values.keys import Key
 from tiercluster.values.result_keys import variant_keys
 
-from . import claims, neighbours, rows
+from . import claims, item_results, neighbours
 from .batch_arguments import Batch, BatchParameters
 from .cached_calls import Batching, CachedCalls, Caching, why_uncached
 from .call_loader import INPUTS_CHANGED, reason_not_to_store, stopwatch_for_run
 from .claims import MAX_BULK_KEYS, EarlyClaims
 from .explanations import Hit, list_inputs
 from .inheritance import current_inheritance
+from .item_results import ItemResult, Unsplittable
 from .key_steps import yield_to_event_loop
 from .options import BatchedOptions
 from .outcomes import Outcome, Status
 from .overlap import Overlap
 from .payoff import NOTICEABLE_CHECK_S
 from .results import CacheFill, RunResults, Storable
-from .rows import Row, Unsplittable
 from .runs import Run, begin_run
 from .single_flight import LockState
 
@@ -105,21 +105,21 @@ class TimedResult(NamedTuple):
 
 
 class _Lookup(NamedTuple):
-    """The cache keys of a batch, and the rows that are cached under them."""
+    """The cache keys of a batch, and the item results that are cached under them."""
 
     shared_call: Call
     item_calls: list[Call]
-    cached_rows: dict[Key, Row]
+    cached_item_results: dict[Key, ItemResult]
 
     @property
     def keys(self) -> list[Key]:
         return [call.key for call in self.item_calls]
 
     def index_by_missing_key(self) -> dict[Key, int]:
-        """Map each key without a cached row to the index of the first item that has this key."""
+        """Map each key that has missed to the index of the first item that has this key."""
         indexes: dict[Key, int] = {}
         for index, key in enumerate(self.keys):
-            if key not in self.cached_rows:
+            if key not in self.cached_item_results:
                 indexes.setdefault(key, index)
         return indexes
 
@@ -128,15 +128,15 @@ class _Lookup(NamedTuple):
         return _BatchKeys(self.shared_call, [self.item_calls[index] for index in indexes])
 
 
-class _RowSettings(NamedTuple):
-    """How all rows of one batch are stored."""
+class _ItemResultSettings(NamedTuple):
+    """How all item results of one batch are stored."""
 
     has_record: bool
     persist: bool | None
 
 
-class _RowKind(NamedTuple):
-    """What rows must have in common, so that one sample of records can stand for all of them."""
+class _ItemResultKind(NamedTuple):
+    """What item results must have in common for one sample of records to stand for them all."""
 
     shared_key: Key  # covers the code and the shared arguments
     is_persistent: bool
@@ -146,15 +146,15 @@ class _BatchRun(NamedTuple):
     """What one run of the function on a batch has produced.
 
     Attributes:
-        rows: The result, split by item.
-        dependent_indexes: The rows that other items may have shaped; see `neighbours`.
+        item_results: The result, split by item.
+        dependent_indexes: The item results that other items may have shaped; see `neighbours`.
         traces: The recorded inputs of each item.
-        reason_not_stored: Why the rows must not be stored; None if they may be.
+        reason_not_stored: Why the item results must not be stored; None if they may be.
         cost_s: The run time per item.
         busy_s: The run time per item on an idle machine; None if the run mostly waited.
     """
 
-    rows: list[Row]
+    item_results: list[ItemResult]
     dependent_indexes: set[int]
     traces: list[bytes]
     reason_not_stored: str | None
@@ -172,8 +172,8 @@ class _BatchJob:
         item_calls: A call for each item, with its key.
         merged_call: A call with the inputs of all items.
         last_key: The key of the last item, before the run.
-        rows: The function's result, split by item. Empty until the function has run.
-        sampled_indexes: The rows that get a record, as a sample of the batch.
+        item_results: The function's result, split by item. Empty until the function has run.
+        sampled_indexes: The item results that get a record, as a sample of the batch.
     """
 
     batch: Batch
@@ -181,7 +181,7 @@ class _BatchJob:
     item_calls: list[Call]
     merged_call: Call
     last_key: Key
-    rows: list[Row] = field(default_factory=list)
+    item_results: list[ItemResult] = field(default_factory=list)
     sampled_indexes: list[int] = field(default_factory=list)
 
 
@@ -193,13 +193,15 @@ class _CallState:
         mode: Whether caching is on or refreshing.
         missing_keys: The keys under which the items have missed, in the order of the batches.
         claiming: Runs the requests for early claims.
-        storing: Runs the batches, each of which ends by storing its rows.
+        storing: Runs the batches, each of which ends by storing its item results.
         started_item_count: How many missing items belong to the current batch or an earlier one.
         may_claim_ahead: Whether the keys of later batches may be claimed early. That is so if the
             latest batch has run for less than QUICK_BATCH_S, and its keys had not changed.
-        sampled_kind: The shared key and the persistence of the last quick rows that got records.
+        sampled_kind: The shared key and the persistence of the last quick item results that got
+            records.
         sampled_at: The monotonic time at which they did.
-        has_refused_run: Whether a batch's rows could not be stored, as when it has moved a stream.
+        has_refused_run: Whether a batch's item results could not be stored, as when it has moved a
+            stream.
     """
 
     mode: str
@@ -209,7 +211,7 @@ class _CallState:
     storing: Overlap
     started_item_count: int = 0
     may_claim_ahead: bool = False
-    sampled_kind: _RowKind | None = None
+    sampled_kind: _ItemResultKind | None = None
     sampled_at: float = -inf
     has_refused_run: bool = False
 
@@ -242,15 +244,15 @@ class _CallState:
         key_count = batches_per_request * batch_size
         return self.missing_keys[first_unclaimed : first_unclaimed + key_count]
 
-    def has_recent_sample(self, kind: _RowKind) -> bool:
-        """Return whether an earlier batch's records can also stand for rows of this kind.
+    def has_recent_sample(self, kind: _ItemResultKind) -> bool:
+        """Return whether an earlier batch's records can also stand for item results of this kind.
 
-        An old sample cannot, because it would expire before the new rows do.
+        An old sample cannot, because it would expire before the new item results do.
         """
         is_recent = monotonic() < self.sampled_at + REWRITE_INTERVAL_S
         return self.sampled_kind == kind and is_recent
 
-    def note_sample(self, kind: _RowKind) -> None:
+    def note_sample(self, kind: _ItemResultKind) -> None:
         self.sampled_kind = kind
         self.sampled_at = monotonic()
 
@@ -739,7 +741,7 @@ class BatchedCalls(CachedCalls):
         return bool(batch.items) and not ambiguous_names
 
     def _call_item_by_item(self, batch: Batch, mode: str) -> Procedure[Any]:
-        """Read the cached rows, compute the missing ones, and join them all into one result."""
+        """Read the cached item results, compute the missing ones, and join them all."""
         started_at = monotonic()
         lookup = None
         if mode != switches.OFF:
@@ -749,10 +751,10 @@ class BatchedCalls(CachedCalls):
             return (yield from self._run_in_batches_uncached(batch))
 
         keys = lookup.keys
-        all_rows = yield from self._compute_missing_rows(batch, lookup, mode)
+        all_item_results = yield from self._compute_missing_item_results(batch, lookup, mode)
         if mode == switches.ON:
             yield from self._review_whether_caching_pays(lookup.shared_call, keys, started_at)
-        return rows.join(all_rows)
+        return item_results.join(all_item_results)
 
     def _review_whether_caching_pays(
         self, shared_call: Call, keys: list[Key], started_at: float
@@ -766,25 +768,25 @@ class BatchedCalls(CachedCalls):
     def _run_in_batches_uncached(self, batch: Batch) -> Procedure[Any]:
         """Compute all items without the cache, but still at most ``batch_size`` at a time."""
         item_count = len(batch.items)
-        all_rows: list[Row] = []
+        all_item_results: list[ItemResult] = []
         with self._progress_bar(total=item_count, cached=0) as advance:
             for indexes in self._in_batches(range(item_count)):
-                all_rows += yield from self._run_batch_uncached(batch.select(indexes))
+                all_item_results += yield from self._run_batch_uncached(batch.select(indexes))
                 advance(len(indexes))
-        return rows.join(all_rows)
+        return item_results.join(all_item_results)
 
-    def _run_batch_uncached(self, batch: Batch) -> Procedure[list[Row]]:
+    def _run_batch_uncached(self, batch: Batch) -> Procedure[list[ItemResult]]:
         result = yield from self._run_whole_batch(batch)
         return self._split_result(result, batch)
 
-    def _compute_missing_rows(
+    def _compute_missing_item_results(
         self, batch: Batch, lookup: _Lookup, mode: str
-    ) -> Procedure[list[Row]]:
-        """Run the function on the uncached items, in batches. Return the rows of all items.
+    ) -> Procedure[list[ItemResult]]:
+        """Run the function on the uncached items, in batches. Return the item results of all items.
 
         Args:
             batch: The arguments of the user's whole call.
-            lookup: The keys of the items, and the rows that are cached.
+            lookup: The keys of the items, and the item results that are cached.
             mode: Whether caching is on or refreshing.
         """
         # Equal items have the same key. They are computed once, and the repeats count as hits.
@@ -795,25 +797,27 @@ class BatchedCalls(CachedCalls):
             self._api.lookups.hits += len(lookup.item_calls) - len(missing_keys)
 
         call_state = self._new_call_state(mode, missing_keys)
-        all_rows = dict(lookup.cached_rows)
+        all_item_results = dict(lookup.cached_item_results)
 
         def compute_batches() -> Procedure[None]:
-            new_rows = yield from self._fill_batches(batch, lookup, missing_indexes, call_state)
-            all_rows.update(zip(missing_keys, new_rows, strict=True))
+            new_item_results = yield from self._fill_batches(
+                batch, lookup, missing_indexes, call_state
+            )
+            all_item_results.update(zip(missing_keys, new_item_results, strict=True))
 
         yield from self._run_and_clean_up(compute_batches(), call_state)
         keys = lookup.keys
-        ordered_rows = _rows_in_order(all_rows, keys)
+        ordered_item_results = _item_results_in_order(all_item_results, keys)
 
-        # A row that may not be stored is no hit for a repeat either. For example, the function has
-        # read from one stream, and still has to read from an equal one.
+        # An item result that may not be stored is no hit for a repeat either. For example, the
+        # function has read from one stream, and still has to read from an equal one.
         if call_state.has_refused_run:
             repeats = [i for i, key in enumerate(keys) if index_by_missing_key.get(key, i) != i]
             for indexes in self._in_batches(repeats):
-                repeated_rows = yield from self._run_batch_uncached(batch.select(indexes))
-                for index, row in zip(indexes, repeated_rows, strict=True):
-                    ordered_rows[index] = row
-        return ordered_rows
+                repeated_item_results = yield from self._run_batch_uncached(batch.select(indexes))
+                for index, item_result in zip(indexes, repeated_item_results, strict=True):
+                    ordered_item_results[index] = item_result
+        return ordered_item_results
 
     def _new_call_state(self, mode: str, missing_keys: list[Key]) -> _CallState:
         return _CallState(
@@ -826,12 +830,12 @@ class BatchedCalls(CachedCalls):
 
     def _fill_batches(
         self, all_items: Batch, lookup: _Lookup, missing_indexes: list[int], call_state: _CallState
-    ) -> Procedure[list[Row]]:
-        """Compute and store a call's missing items, ``batch_size`` at a time. Return their rows."""
-        cached_count = len(lookup.cached_rows)
+    ) -> Procedure[list[ItemResult]]:
+        """Compute, store and return the missing item results, ``batch_size`` at a time."""
+        cached_count = len(lookup.cached_item_results)
         total_count = cached_count + len(missing_indexes)
 
-        new_rows: list[Row] = []
+        new_item_results: list[ItemResult] = []
         with self._progress_bar(total=total_count, cached=cached_count) as advance_bar:
             for indexes in self._in_batches(missing_indexes):
                 # Reserve the keys of several batches at once, if that saves time.
@@ -840,9 +844,9 @@ class BatchedCalls(CachedCalls):
 
                 batch = all_items.select(indexes)
                 batch_keys = lookup.select(indexes)
-                new_rows += yield from self._fill_batch(batch, batch_keys, call_state)
+                new_item_results += yield from self._fill_batch(batch, batch_keys, call_state)
                 advance_bar(len(indexes))
-        return new_rows
+        return new_item_results
 
     def _run_and_clean_up(
         self, compute_batches: Procedure[None], call_state: _CallState
@@ -886,7 +890,7 @@ class BatchedCalls(CachedCalls):
         with import_module("tqdm.auto").tqdm(desc=name, total=total, initial=cached) as bar:
             yield bar.update
 
-    # --- reading rows -----------------------------------------------------------------------------
+    # --- reading item results ---------------------------------------------------------------------
 
     def _look_up(self, batch: Batch, mode: str) -> Procedure[_Lookup | None]:
         """Derive a cache key for each item, and read the results that are cached under them.
@@ -914,7 +918,7 @@ class BatchedCalls(CachedCalls):
         yield from self._delete_kept_results(keys.item_calls)
         args, kwargs = batch.arguments()
         yield from self._invalidate_under_former_names(args, kwargs)
-        return _Lookup(keys.shared_call, keys.item_calls, cached_rows={})
+        return _Lookup(keys.shared_call, keys.item_calls, cached_item_results={})
 
     def _report_to_calling_function(
         self, keys: _BatchKeys, distinct_calls: list[Call]
@@ -933,39 +937,43 @@ class BatchedCalls(CachedCalls):
     def _read_and_log(
         self, batch: Batch, keys: _BatchKeys, distinct_calls: list[Call], started_at: float
     ) -> Procedure[_Lookup]:
-        """Read the cached rows of a call's items, and log how many have hit and missed."""
+        """Read the cached item results of a call's items, and log how many have hit and missed."""
         tried = self._trust.kept_changes
-        cached_rows = yield from self._read_rows(distinct_calls, started_at)
-        lookup = _Lookup(keys.shared_call, keys.item_calls, cached_rows)
+        cached_item_results = yield from self._read_item_results(distinct_calls, started_at)
+        lookup = _Lookup(keys.shared_call, keys.item_calls, cached_item_results)
 
-        has_misses = len(cached_rows) < len(distinct_calls)
+        has_misses = len(cached_item_results) < len(distinct_calls)
         if has_misses:
-            yield from self._try_deriving_key(self._add_rows_of_earlier_keys(batch, lookup, tried))
+            yield from self._try_deriving_key(
+                self._add_item_results_of_earlier_keys(batch, lookup, tried)
+            )
 
-            missed = [call for call in distinct_calls if call.key not in cached_rows]
+            missed = [call for call in distinct_calls if call.key not in cached_item_results]
             if missed:
                 yield from self._announce_changes(missed)
-            if not cached_rows:
+            if not cached_item_results:
                 self._count_miss(lookup.shared_call)
 
-        yield from self._log_lookup(distinct_calls, lookup.cached_rows)
+        yield from self._log_lookup(distinct_calls, lookup.cached_item_results)
         return lookup
 
-    def _log_lookup(self, calls: list[Call], cached_rows: dict[Key, Row]) -> Procedure[None]:
+    def _log_lookup(
+        self, calls: list[Call], cached_item_results: dict[Key, ItemResult]
+    ) -> Procedure[None]:
         """Log how many of these distinct calls have hit, and why the first miss has happened."""
-        hit_count = len(cached_rows)
+        hit_count = len(cached_item_results)
         miss_count = len(calls) - hit_count
 
         first_miss = None
         if miss_count > 0:
-            missing_calls = (call for call in calls if call.key not in cached_rows)
+            missing_calls = (call for call in calls if call.key not in cached_item_results)
             first_miss = next(missing_calls, None)
         yield from self._log.batch(hit_count, miss_count, first_miss, self._explainer)
 
-    def _add_rows_of_earlier_keys(
+    def _add_item_results_of_earlier_keys(
         self, batch: Batch, lookup: _Lookup, tried: KeptChanges
     ) -> Procedure[None]:
-        """Add to ``lookup`` the rows from before a kept change, or a renaming of the project."""
+        """Add to ``lookup`` what was stored before a kept change, or a renaming of the project."""
         for function in (yield from self._find_earlier_functions(tried)):
             started_at = monotonic()
             missing = lookup.index_by_missing_key()
@@ -973,16 +981,18 @@ class BatchedCalls(CachedCalls):
                 return
 
             items = batch.select(list(missing.values()))
-            old_rows = yield from function._read_rows_for_new_keys(items, list(missing), started_at)
-            lookup.cached_rows.update(old_rows)
+            old_item_results = yield from function._read_item_results_for_new_keys(
+                items, list(missing), started_at
+            )
+            lookup.cached_item_results.update(old_item_results)
 
-    def _read_rows_for_new_keys(
+    def _read_item_results_for_new_keys(
         self, batch: Batch, new_keys: list[Key], started_at: float
-    ) -> Procedure[dict[Key, Row]]:
-        """Read the items' rows under this function's name, and return them by ``new_keys``."""
+    ) -> Procedure[dict[Key, ItemResult]]:
+        """Read the item results under this function's name, and return them by ``new_keys``."""
         old_keys = yield from self._derive_keys(batch)
 
-        # The kept rows may have been computed after an import in the function's body.
+        # The kept item results may have been computed after an import in the function's body.
         scheme = self._keys.scheme
         if (
             old_keys.shared_call.modules_to_import
@@ -992,51 +1002,55 @@ class BatchedCalls(CachedCalls):
             scheme.with_imports(old_keys.shared_call, self._history.modules_of_kept_code())
             old_keys = yield from self._derive_keys(batch)
 
-        rows_by_old_key = yield from self._read_rows(old_keys.item_calls, started_at)
+        item_results_by_old_key = yield from self._read_item_results(
+            old_keys.item_calls, started_at
+        )
         return {
-            new_key: rows_by_old_key[old_call.key]
+            new_key: item_results_by_old_key[old_call.key]
             for new_key, old_call in zip(new_keys, old_keys.item_calls, strict=True)
-            if old_call.key in rows_by_old_key
+            if old_call.key in item_results_by_old_key
         }
 
-    def _read_rows(self, calls: list[Call], called_at: float) -> Procedure[dict[Key, Row]]:
-        """Return the cached result rows of these items by key, and count them as hits.
+    def _read_item_results(
+        self, calls: list[Call], called_at: float
+    ) -> Procedure[dict[Key, ItemResult]]:
+        """Return the cached item results of these items by key, and count them as hits.
 
         Args:
             calls: A call for each item, with its key.
             called_at: The monotonic time at which the lookup began, for the statistics.
         """
         if self._trust.kept_changes:
-            return (yield from self._read_own_or_kept_rows(calls, called_at))
+            return (yield from self._read_own_or_kept_item_results(calls, called_at))
 
         values = yield from self._read_values(calls)
-        cached_rows = rows.select_rows(neighbours.select_usable(values))
-        if cached_rows:
-            first_hit = next(call for call in calls if call.key in cached_rows)
-            self._count_hits(first_hit, cached_rows.keys(), monotonic() - called_at)
-        return cached_rows
+        cached_item_results = item_results.select_item_results(neighbours.select_usable(values))
+        if cached_item_results:
+            first_hit = next(call for call in calls if call.key in cached_item_results)
+            self._count_hits(first_hit, cached_item_results.keys(), monotonic() - called_at)
+        return cached_item_results
 
-    def _read_own_or_kept_rows(
+    def _read_own_or_kept_item_results(
         self, calls: list[Call], called_at: float
-    ) -> Procedure[dict[Key, Row]]:
-        """Do the work of `_read_rows` by reading the items' own keys and kept keys together."""
+    ) -> Procedure[dict[Key, ItemResult]]:
+        """Do the work of `_read_item_results`, reading own keys and kept keys together."""
         candidates_by_item = yield from self._with_kept_keys(calls)
         all_candidates = [call for candidates in candidates_by_item for call in candidates]
         values = yield from self._read_values(all_candidates)
-        found_rows = rows.select_rows(neighbours.select_usable(values))
+        found_item_results = item_results.select_item_results(neighbours.select_usable(values))
 
-        cached_rows = {}
+        cached_item_results = {}
         hits_by_version = defaultdict[str, list[Call]](list)
         for call, candidates in zip(calls, candidates_by_item, strict=True):
-            nearest = next((each for each in candidates if each.key in found_rows), None)
+            nearest = next((each for each in candidates if each.key in found_item_results), None)
             if nearest is not None:
-                cached_rows[call.key] = found_rows[nearest.key]
+                cached_item_results[call.key] = found_item_results[nearest.key]
                 hits_by_version[nearest.version].append(nearest)
 
         for hits in hits_by_version.values():
             self._count_hits(hits[0], [hit.key for hit in hits], monotonic() - called_at)
             called_at = monotonic()  # The time so far is counted only once.
-        return cached_rows
+        return cached_item_results
 
     def _read_values(self, calls: list[Call]) -> Procedure[dict[Key, Any]]:
         """Read the cached values of these calls in bulk, and return them by key.
@@ -1101,12 +1115,12 @@ class BatchedCalls(CachedCalls):
         stored = {index // keys_per_call for index, version in enumerate(peek.versions) if version}
         return [calls[index] for index in sorted(stored)]
 
-    # --- computing rows ---------------------------------------------------------------------------
+    # --- computing item results -------------------------------------------------------------------
 
     def _fill_batch(
         self, batch: Batch, missed: _BatchKeys, call_state: _CallState
-    ) -> Procedure[list[Row]]:
-        """Compute and store one batch of items that have missed, and return a result row for each.
+    ) -> Procedure[list[ItemResult]]:
+        """Compute, store and return the item results of one batch that has missed.
 
         Args:
             batch: The arguments of the batch.
@@ -1124,38 +1138,44 @@ class BatchedCalls(CachedCalls):
 
         keys = lookup.keys
         if mode == switches.ON:
-            self._api.lookups.count_many(hits=len(lookup.cached_rows), total=len(keys))
+            self._api.lookups.count_many(hits=len(lookup.cached_item_results), total=len(keys))
 
-        new_rows = yield from self._compute_uncached_items(batch, lookup, call_state)
-        rows_by_key = lookup.cached_rows | new_rows
-        return [rows_by_key[key] for key in keys]
+        new_item_results = yield from self._compute_uncached_items(batch, lookup, call_state)
+        item_results_by_key = lookup.cached_item_results | new_item_results
+        return [item_results_by_key[key] for key in keys]
 
     def _compute_uncached_items(
         self, batch: Batch, lookup: _Lookup, call_state: _CallState
-    ) -> Procedure[dict[Key, Row]]:
-        """Compute and store the rows that ``lookup`` has not found, and return them by key."""
-        if not lookup.cached_rows:  # the usual case
+    ) -> Procedure[dict[Key, ItemResult]]:
+        """Compute and store what ``lookup`` has not found, and return it by key."""
+        if not lookup.cached_item_results:  # the usual case
             all_keys = _BatchKeys(lookup.shared_call, lookup.item_calls)
-            return (yield from self._compute_rows_by_key(batch, all_keys, call_state))
+            return (yield from self._compute_item_results_by_key(batch, all_keys, call_state))
 
-        indexes = [index for index, key in enumerate(lookup.keys) if key not in lookup.cached_rows]
+        indexes = [
+            index for index, key in enumerate(lookup.keys) if key not in lookup.cached_item_results
+        ]
         if not indexes:
             return {}
         missing_batch = batch.select(indexes)
         missing_keys = lookup.select(indexes)
-        return (yield from self._compute_rows_by_key(missing_batch, missing_keys, call_state))
+        return (
+            yield from self._compute_item_results_by_key(missing_batch, missing_keys, call_state)
+        )
 
-    def _compute_rows_by_key(
+    def _compute_item_results_by_key(
         self, batch: Batch, batch_keys: _BatchKeys, call_state: _CallState
-    ) -> Procedure[dict[Key, Row]]:
-        """Compute, store and return a batch's rows. A bug of ours only leaves them uncached."""
+    ) -> Procedure[dict[Key, ItemResult]]:
+        """Compute, store and return item results. A bug of ours only leaves them uncached."""
         keys = [call.key for call in batch_keys.item_calls]
-        compute = self._compute_and_store_rows(batch, batch_keys, call_state)
-        fallback = partial(self._rows_after_bug, batch, call_state.mode)
-        new_rows = yield from with_bug_fallback(compute, self.caveats, fallback)
-        return dict(zip(keys, new_rows, strict=True))
+        compute = self._compute_and_store_item_results(batch, batch_keys, call_state)
+        fallback = partial(self._item_results_after_bug, batch, call_state.mode)
+        new_item_results = yield from with_bug_fallback(compute, self.caveats, fallback)
+        return dict(zip(keys, new_item_results, strict=True))
 
-    def _rows_after_bug(self, batch: Batch, mode: str, result: Just | None) -> Procedure[list[Row]]:
+    def _item_results_after_bug(
+        self, batch: Batch, mode: str, result: Just | None
+    ) -> Procedure[list[ItemResult]]:
         args, kwargs = batch.arguments()
         value = yield from self._finish_after_bug(args, kwargs, mode, result)
         return self._split_result(value, batch)
@@ -1170,7 +1190,8 @@ class BatchedCalls(CachedCalls):
         cached under the new keys.
 
         Returns:
-            The current keys, and the rows found under them. None if the arguments cannot be hashed.
+            The current keys, and the item results found under them. None if the arguments cannot be
+            hashed.
         """
         keys = yield from self._try_deriving_key(self._derive_keys(batch, earlier=missed))
         if keys is None:
@@ -1183,18 +1204,20 @@ class BatchedCalls(CachedCalls):
         if have_imports_changed_keys:
             return (yield from self._look_up_again(batch, missed, mode))
 
-        cached_rows: dict[Key, Row] = {}
+        cached_item_results: dict[Key, ItemResult] = {}
         if mode == switches.ON and not _have_same_keys(item_calls, missed.item_calls):
-            cached_rows = yield from self._read_rows(item_calls, called_at=monotonic())
-        return _Lookup(shared_call, item_calls, cached_rows)
+            cached_item_results = yield from self._read_item_results(
+                item_calls, called_at=monotonic()
+            )
+        return _Lookup(shared_call, item_calls, cached_item_results)
 
-    def _compute_and_store_rows(
+    def _compute_and_store_item_results(
         self, batch: Batch, keys: _BatchKeys, call_state: _CallState
-    ) -> Procedure[list[Row]]:
+    ) -> Procedure[list[ItemResult]]:
         """Run the function on a batch, then cache and return each item's result.
 
-        This returns once the rows are sent. The node's reply may be read only after the next batch
-        has run; see `overlap`.
+        This returns once the item results are sent. The node's reply may be read only after the
+        next batch has run; see `overlap`.
         """
         item_calls = yield from self._choose_keys_for_storing(keys.item_calls, call_state.mode)
         merged_call = keys.shared_call.including(item_calls)
@@ -1204,7 +1227,7 @@ class BatchedCalls(CachedCalls):
 
         fill = self._new_cache_fill(item_calls, call_state)
         yield from call_state.storing.run(self._run_cache_fill(fill, job, call_state))
-        return job.rows
+        return job.item_results
 
     def _choose_keys_for_storing(self, item_calls: list[Call], mode: str) -> Procedure[list[Call]]:
         """Return the calls with the keys under which their new results are to be stored.
@@ -1233,7 +1256,7 @@ class BatchedCalls(CachedCalls):
     def _run_cache_fill(
         self, fill: CacheFill, job: _BatchJob, call_state: _CallState
     ) -> Procedure[None]:
-        """Claim a batch's keys, compute and store its rows, and handle any failed writes."""
+        """Claim a batch's keys, compute and store its item results, and handle failed writes."""
         outcomes = yield from fill.run(partial(self._compute_results, job, call_state))
         call_state.forget_sample_if_lost(outcomes, job.sampled_indexes)
         if call_state.mode == switches.REFRESH:
@@ -1242,9 +1265,9 @@ class BatchedCalls(CachedCalls):
     def _compute_results(
         self, job: _BatchJob, call_state: _CallState, item_metadata: Sequence[Metadata | None]
     ) -> Procedure[RunResults]:
-        """Run the function on a batch, leave its rows in ``job``, and return what to store."""
+        """Run the function, leave its item results in ``job``, and return what to store."""
         run = yield from self._run_batch(job.batch, job.merged_call, job.item_calls)
-        job.rows.extend(run.rows)
+        job.item_results.extend(run.item_results)
         if run.reason_not_stored is not None:
             call_state.has_refused_run = True
 
@@ -1268,7 +1291,7 @@ class BatchedCalls(CachedCalls):
         were_keys_valid_at_start = self._are_keys_still_valid(item_calls)
         run = begin_run(self._keys, self._trust.libraries, merged_call)
         timed = yield from self._run_and_time(run, batch, hashing_s=merged_call.check_s)
-        result_rows = call_user_code(self._split_result, timed.value, batch)
+        split_results = call_user_code(self._split_result, timed.value, batch)
 
         traces, reason_not_stored = yield from self._try_building_traces(
             run, merged_call, timed.value, batch.items
@@ -1281,7 +1304,7 @@ class BatchedCalls(CachedCalls):
 
         names = self._names_in_code(merged_call)
         return _BatchRun(
-            rows=result_rows,
+            item_results=split_results,
             dependent_indexes=neighbours.find_dependent_rows(timed.value, names),
             traces=traces,
             reason_not_stored=reason_not_stored,
@@ -1327,25 +1350,25 @@ class BatchedCalls(CachedCalls):
             return True
         return all(scheme.is_unchanged(call) for call in item_calls)
 
-    def _split_result(self, result: Any, batch: Batch) -> list[Row]:
-        """Split the function's result into a row for each item, or raise `Unsplittable`."""
+    def _split_result(self, result: Any, batch: Batch) -> list[ItemResult]:
+        """Split the function's result into item results, or raise `Unsplittable`."""
         try:
             return self._split_and_check(result, batch)
         except Unsplittable as error:
             error.note_batch(result, len(batch.items))
             raise
 
-    def _split_and_check(self, result: Any, batch: Batch) -> list[Row]:
+    def _split_and_check(self, result: Any, batch: Batch) -> list[ItemResult]:
         split_values = [argument.value for argument in batch.split_arguments]
-        result_rows = rows.split(result, batch.items, split_values, self._keys.name)
+        split_results = item_results.split(result, batch.items, split_values, self._keys.name)
 
         # A result such as ``{"id": i}`` from ``enumerate(items)`` would be different in another
-        # batch, so it must not be cached. A single row is too little to recognize that by.
-        if len(result_rows) > 1:
+        # batch, so it must not be cached. A single item result is too little to recognize that by.
+        if len(split_results) > 1:
             uses_enumerate = "enumerate" in _global_names(innermost(self._function))
-            if uses_enumerate and rows.contain_batch_positions(result_rows, batch.items):
+            if uses_enumerate and item_results.contain_batch_positions(split_results, batch.items):
                 raise Unsplittable("returns the position of each item in its batch")
-        return result_rows
+        return split_results
 
     def _results_to_store(
         self,
@@ -1354,76 +1377,85 @@ class BatchedCalls(CachedCalls):
         item_metadata: Sequence[Metadata | None],
         call_state: _CallState,
     ) -> list[Storable | Outcome]:
-        """Pair each row of a batch with its metadata, or else with the reason not to store it."""
-        settings = self._choose_row_settings(run, item_calls, call_state)
+        """Pair each item result with its metadata, or else with the reason not to store it."""
+        settings = self._choose_item_result_settings(run, item_calls, call_state)
 
         first_metadata = item_metadata[0]
         if first_metadata and self._are_all_storable_alike(run, item_metadata):  # the usual case
             return _results_with_same_metadata(run, item_calls, first_metadata, settings)
-        return self._check_each_row(run, item_calls, item_metadata, settings)
+        return self._check_each_item_result(run, item_calls, item_metadata, settings)
 
-    def _choose_row_settings(
+    def _choose_item_result_settings(
         self, run: _BatchRun, item_calls: list[Call], call_state: _CallState
-    ) -> _RowSettings:
-        """Decide from a batch's run time whether its rows get records, and are kept on disk."""
+    ) -> _ItemResultSettings:
+        """Decide from a batch's run time whether its item results get records, and persist."""
         # A record is a second entry that describes a result in listings. One for each of many quick
-        # rows would be too slow, so only a sample of them later gets records.
+        # item results would be too slow, so only a sample of them later gets records.
         has_record = not is_sampled(item_calls[0].version, len(item_calls), run.cost_s)
 
         estimated_total_s = run.cost_s * len(call_state.missing_keys)
         persist = self._choose_persistence(estimated_total_s)
-        return _RowSettings(has_record=has_record, persist=persist)
+        return _ItemResultSettings(has_record=has_record, persist=persist)
 
-    def _check_each_row(
+    def _check_each_item_result(
         self,
         run: _BatchRun,
         item_calls: list[Call],
         item_metadata: Sequence[Metadata | None],
-        settings: _RowSettings,
+        settings: _ItemResultSettings,
     ) -> list[Storable | Outcome]:
-        """Return a `Storable` for each row that may be stored, and an `Outcome` for the others."""
+        """Return a `Storable` for each item result that may be stored, or else an `Outcome`."""
         batch_size = len(item_calls)
         has_record = settings.has_record
 
         # Most items have the same metadata and inputs, so avoid completing it again for each.
         with_run_details = cache(partial(_with_run_details, run, settings))
 
-        stored_rows = run.rows
+        stored_item_results = run.item_results
         if run.dependent_indexes:
             keys = [call.key for call in item_calls]
-            stored_rows = neighbours.with_memberships(run.rows, keys, run.dependent_indexes)
+            stored_item_results = neighbours.with_memberships(
+                run.item_results, keys, run.dependent_indexes
+            )
 
         results: list[Storable | Outcome] = []
-        for index, (row, metadata) in enumerate(zip(run.rows, item_metadata, strict=True)):
+        for index, (item_result, metadata) in enumerate(
+            zip(run.item_results, item_metadata, strict=True)
+        ):
             if metadata is None:  # a request for this item has failed before the run
-                results.append(Outcome(row, Status.UNPREPARED))
+                results.append(Outcome(item_result, Status.UNPREPARED))
                 continue
 
-            reason = run.reason_not_stored or self._reason_not_to_store(row)
+            reason = run.reason_not_stored or self._reason_not_to_store(item_result)
             if reason is not None:
-                results.append(Outcome(row, Status.NOT_STORED, reason))
+                results.append(Outcome(item_result, Status.NOT_STORED, reason))
                 continue
 
-            row_metadata = with_run_details(metadata, run.traces[index])
+            item_result_metadata = with_run_details(metadata, run.traces[index])
             call = item_calls[index]
-            results.append(Storable(stored_rows[index], call, row_metadata, batch_size, has_record))
+            results.append(
+                Storable(
+                    stored_item_results[index], call, item_result_metadata, batch_size, has_record
+                )
+            )
         return results
 
     def _are_all_storable_alike(
         self, run: _BatchRun, item_metadata: Sequence[Metadata | None]
     ) -> bool:
-        """Return whether all rows may be stored without further checks, with the same metadata."""
+        """Return whether all item results may be stored unchecked, with the same metadata."""
         if run.reason_not_stored is not None or run.dependent_indexes:
             return False
 
-        # Only ``unless=`` can object to numbers. The rows of a batch are all packed, or none is.
-        are_packed_numbers = isinstance(run.rows[0], bytes)
+        # Only ``unless=`` can object to numbers. The item results of a batch are all packed, or
+        # none is.
+        are_packed_numbers = isinstance(run.item_results[0], bytes)
         if not are_packed_numbers or self._caching.unless is not None:
             return False
         return _are_equal(item_metadata) and _are_equal(run.traces)
 
     def _choose_persistence(self, total_cost_s: float) -> bool | None:
-        """Return True if rows are to be kept on disk, and otherwise the user's ``persist`` option.
+        """Return True if item results are to be kept on disk, or else the option ``persist``.
 
         Costly results are kept on disk. One item may take only milliseconds, so the estimated cost
         of all missing items decides.
@@ -1431,30 +1463,34 @@ class BatchedCalls(CachedCalls):
         persist = self._caching.persist
         return True if self._api.persists(persist, cost_s=total_cost_s) else persist
 
-    def _reason_not_to_store(self, row: Row) -> str | None:
-        if isinstance(row, bytes) and self._caching.unless is None:
+    def _reason_not_to_store(self, item_result: ItemResult) -> str | None:
+        if isinstance(item_result, bytes) and self._caching.unless is None:
             return None  # Nothing else can object to numbers, so they need not be unpacked.
-        return reason_not_to_store(self._computing.decorated, rows.element_of(row))
+        return reason_not_to_store(self._computing.decorated, item_results.element_of(item_result))
 
 
 def _results_with_same_metadata(
-    run: _BatchRun, item_calls: list[Call], metadata: Metadata, settings: _RowSettings
+    run: _BatchRun, item_calls: list[Call], metadata: Metadata, settings: _ItemResultSettings
 ) -> list[Storable | Outcome]:
-    """Make a `Storable` of each row, for a batch whose rows all have the same metadata."""
-    row_metadata = _with_run_details(run, settings, metadata, run.traces[0])
+    """Make a `Storable` of each item result, if they all have the same metadata."""
+    item_result_metadata = _with_run_details(run, settings, metadata, run.traces[0])
     batch_size = len(item_calls)
 
-    # Hot path: `zip` and `map` avoid running Python code for each row.
+    # Hot path: `zip` and `map` avoid running Python code for each item result.
     storable_fields = zip(
-        run.rows, item_calls, repeat(row_metadata), repeat(batch_size), repeat(settings.has_record)
+        run.item_results,
+        item_calls,
+        repeat(item_result_metadata),
+        repeat(batch_size),
+        repeat(settings.has_record),
     )
     return list(map(_new_storable, storable_fields))
 
 
 def _with_run_details(
-    run: _BatchRun, settings: _RowSettings, metadata: Metadata, trace: bytes
+    run: _BatchRun, settings: _ItemResultSettings, metadata: Metadata, trace: bytes
 ) -> Metadata:
-    """Complete a row's metadata with what is known only after the run."""
+    """Complete an item result's metadata with what is known only after the run."""
     return metadata._replace(
         cost_s=run.cost_s,
         keeps_cost=not settings.has_record,  # statistics normally take the cost from the record
@@ -1476,26 +1512,28 @@ def _add_records_to_sample(
     results: list[Storable | Outcome], shared_call: Call, call_state: _CallState
 ) -> list[int]:
     """Mark a few of a quick batch's results to be stored with a record. Return their indexes."""
-    indexes = _choose_rows_to_record(results, shared_call, call_state)
+    indexes = _choose_item_results_to_record(results, shared_call, call_state)
     for index in indexes:
         results[index] = cast(Storable, results[index])._replace(has_record=True)
     return indexes
 
 
-def _choose_rows_to_record(
+def _choose_item_results_to_record(
     results: RunResults, shared_call: Call, call_state: _CallState
 ) -> list[int]:
-    """Choose the few rows of a quick batch that get a record, and return their indexes.
+    """Choose the few item results of a quick batch that get a record, and return their indexes.
 
     A record is a second entry that describes a result, so that users can list their results.
-    Writing one for each of thousands of quick rows would be slow. So a small sample stands for all
-    rows that have the same code and shared arguments.
+    Writing one for each of thousands of quick item results would be slow. So a small sample stands
+    for all item results that have the same code and shared arguments.
     """
-    first_row = next(filter(_lacks_record, results), None)
-    if first_row is None:
+    first_item_result = next(filter(_lacks_record, results), None)
+    if first_item_result is None:
         return []
 
-    kind = _RowKind(shared_key=shared_call.key, is_persistent=bool(first_row.metadata.persist))
+    kind = _ItemResultKind(
+        shared_key=shared_call.key, is_persistent=bool(first_item_result.metadata.persist)
+    )
     if call_state.has_recent_sample(kind):
         return []
 
@@ -1504,12 +1542,12 @@ def _choose_rows_to_record(
 
 
 def _evenly_spaced_sample(results: RunResults) -> list[int]:
-    """Return the indexes of a few rows without a record.
+    """Return the indexes of a few item results without a record.
 
     They are spread out, so that some remain if the user invalidates a range of the items.
     """
     unrecorded = [index for index, result in enumerate(results) if _lacks_record(result)]
-    step = ceil(len(unrecorded) / SAMPLE_ROWS)
+    step = ceil(len(unrecorded) / SAMPLE_ITEM_RESULTS)
     return unrecorded[::step]
 
 
@@ -1561,22 +1599,24 @@ def _build_item_traces(
     return (yield from run.build_traces(merged_call, result, items))
 
 
-def _rows_in_order(rows_by_key: Mapping[Key, Row], keys: Sequence[Key]) -> list[Row]:
-    """Return the row of each key.
+def _item_results_in_order(
+    item_results_by_key: Mapping[Key, ItemResult], keys: Sequence[Key]
+) -> list[ItemResult]:
+    """Return the item result of each key.
 
     A repeated item gets a copy, so that changing one result does not change another.
     """
-    if len(rows_by_key) == len(keys):  # no item is repeated
-        return [rows_by_key[key] for key in keys]
+    if len(item_results_by_key) == len(keys):  # no item is repeated
+        return [item_results_by_key[key] for key in keys]
 
-    ordered_rows = []
+    ordered_item_results = []
     seen_keys = set()
     for key in keys:
-        row = rows_by_key[key]
+        item_result = item_results_by_key[key]
         # Only the elements of a list or tuple need a copy. Joining arrays or tables copies them.
-        if key in seen_keys and rows.is_from_sequence(row):
+        if key in seen_keys and item_results.is_from_sequence(item_result):
             with suppress(Exception):  # a value that cannot be copied is shared instead
-                row = deepcopy(row)
+                item_result = deepcopy(item_result)
         seen_keys.add(key)
-        ordered_rows.append(row)
-    return ordered_rows
+        ordered_item_results.append(item_result)
+    return ordered_item_results

@@ -409,7 +409,7 @@ class Explainer:
         related = yield from self.catalog.read_related_records(call.key, MAX_COMPARED)
 
         if not related.records and self._may_lack_records(call):
-            explanation = yield from self._explain_from_stored_rows(call)
+            explanation = yield from self._explain_from_stored_item_results(call)
             if explanation is not None:
                 return explanation
 
@@ -436,7 +436,7 @@ class Explainer:
         changed = yield from self._compare_with_most_similar(call, records)
         return self._explain_change(changed or ["its inputs"])
 
-    def _explain_from_stored_rows(self, call: Call) -> Procedure[Explanation | None]:
+    def _explain_from_stored_item_results(self, call: Call) -> Procedure[Explanation | None]:
         """Explain why one item of a batched function misses. Return None if it was never stored.
 
         Explanations normally come from records, but most results of a batch have none. So this
@@ -457,9 +457,9 @@ class Explainer:
 
         if not outdated_keys:
             return None
-        return (yield from self._explain_outdated_rows(call, outdated_keys))
+        return (yield from self._explain_outdated_item_results(call, outdated_keys))
 
-    def _explain_outdated_rows(
+    def _explain_outdated_item_results(
         self, call: Call, outdated_keys: Sequence[bytes]
     ) -> Procedure[Explanation]:
         """Name what has changed since an item's results were stored under these other keys.

@@ -1,16 +1,17 @@
-"""Keeps a row that the other items of its batch may have shaped from being used without them.
+"""Keeps an item result that its batch may have shaped from being used without that batch.
 
-A library gives all rows of a result one dtype and one length. So an item's *neighbours*, the other
-items in its batch, can change its row although the function treats each item by itself:
+A library gives all rows of its result one dtype and one length. So an item's *neighbours*,
+the other items in its batch, can change its item result although the function treats each item by
+itself:
 
     another value      widens the type: 3 becomes 3.0 or "3", and a struct gains a field
     other labels       become categories of the column, and shift its codes, or become columns
     a longer item      adds padding
 
-Such a row is *dependent*. A wider type shows in the values (`_find_widened`), whereas codes and
-padding are recognized by names in the code. A dependent row is stored, but is a hit only in a call
-that has all items of its batch. For that, every row of the batch is stored with a `_Membership`,
-after its type and its part.
+Such an item result is *dependent*. A wider type shows in the values (`_find_widened`), whereas
+codes and padding are recognized by names in the code. A dependent item result is stored, but is a
+hit only in a call that has all items of its batch. For that, every item result of the batch is
+stored with a `_Membership`, after its type and its part.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.values.keys import Key
 
-from . import rows
-from .rows import Row
+from . import item_results
+from .item_results import ItemResult
 
 _MAX_EXACT_INTEGER = 2.0**53  # in a float
 _MAX_INTEGER = 2.0**64  # in an array
@@ -46,7 +47,7 @@ _PADDING_WORD = lazy_pattern(r"(\w*_)?(pad|padded|padding|longest)(_\w*)?")
 
 
 class _Membership(NamedTuple):
-    """The batch that a stored row is from, and how many of its rows a call needs for this one."""
+    """The batch that an item result is from, and how many of its items a call needs for a hit."""
 
     batch_id: bytes
     required_count: int
@@ -81,23 +82,25 @@ _Place = tuple[Hashable, ...]  # the fields that lead to a part of a cell; () is
 
 
 def with_memberships(
-    batch_rows: Sequence[Row], keys: Collection[Key], dependent: Collection[int]
-) -> list[Row]:
-    """Return a batch's rows as they are stored, given the indexes of the ``dependent`` ones."""
+    batch_item_results: Sequence[ItemResult], keys: Collection[Key], dependent: Collection[int]
+) -> list[ItemResult]:
+    """Return item results as they are stored, given the indexes of the ``dependent`` ones."""
     distinct_keys = sorted(set(map(repr, keys)))
     batch_id = digest_of(distinct_keys)
 
-    stored_rows: list[Row] = []
-    for index, row in enumerate(batch_rows):
+    stored_item_results: list[ItemResult] = []
+    for index, item_result in enumerate(batch_item_results):
         required_count = len(distinct_keys) if index in dependent else 1
-        stored_rows.append([*rows.as_pair(row), *_Membership(batch_id, required_count)])
-    return stored_rows
+        stored_item_results.append(
+            [*item_results.as_pair(item_result), *_Membership(batch_id, required_count)]
+        )
+    return stored_item_results
 
 
 def select_usable(values: Mapping[Key, Any]) -> dict[Key, Any]:
-    """Drop the dependent rows whose neighbours are not among a call's cached values.
+    """Drop the dependent item results whose neighbours are not among a call's cached values.
 
-    The other rows are returned without their memberships.
+    The other item results are returned without their memberships.
     """
     memberships = {
         key: _Membership(*value[2:])
@@ -122,10 +125,10 @@ def find_dependent_rows(result: Any, names: set[str]) -> set[int]:
     """Return the indexes of the rows that might be different in a batch of their own.
 
     Args:
-        result: What the function has returned for a batch, which `rows.split` has accepted.
+        result: What the function has returned for a batch, which `item_results.split` has accepted.
         names: The names and strings in the function's code.
     """
-    row_count = rows.count_rows(result)
+    row_count = item_results.count_rows(result)
     if row_count == 1:
         return set()
 
@@ -201,7 +204,7 @@ def _need_of_object(cell: Any) -> Hashable:
     if type(cell) is int:
         return _need_of_unsigned(cell), int
     has_dtype = isinstance(cell, int | float | complex | str | datetime | timedelta)
-    is_numpy_scalar = rows.library_of(cell) == "numpy" and not hasattr(cell, "__len__")
+    is_numpy_scalar = item_results.library_of(cell) == "numpy" and not hasattr(cell, "__len__")
     cls: type = type(cell)
     return cls if has_dtype or is_numpy_scalar else _Need.WHOLE_TYPE
 
@@ -215,7 +218,7 @@ def _need_of_fixed_text(width: int, cell: Any) -> Hashable:
 
 def _columns_of(result: Any, names: set[str]) -> Iterator[_Column]:
     """Yield the parts of a result whose type a library may have inferred from the whole batch."""
-    match rows.library_of(result):
+    match item_results.library_of(result):
         case "pandas":
             frame = result if result.ndim == 2 else result.to_frame()
 
@@ -241,7 +244,7 @@ def _columns_of(result: Any, names: set[str]) -> Iterator[_Column]:
                 elif array.null_count:
                     yield _column_of_gaps(array.is_null().to_pylist())
         case "polars":
-            frame = result if rows.is_table(result) else result.to_frame()
+            frame = result if item_results.is_table(result) else result.to_frame()
             for series in frame.get_columns():
                 if series.dtype.is_nested() or str(series.dtype) in ("Float64", "String"):
                     yield _Column(series.to_list(), _need_of_value, has_typed_gaps=True)
@@ -261,7 +264,7 @@ def _column_of_gaps(are_missing: list[bool]) -> _Column:
 
 def _columns_of_array(array: Any) -> Iterator[_Column]:
     """Yield an array or a tensor as one column, unless its dtype is never inferred or widened."""
-    library = import_module(rows.library_of(array))
+    library = import_module(item_results.library_of(array))
     if library.__name__ == "numpy":
         array = library.asarray(array)  # without its mask
     table = array.reshape(len(array), -1)
@@ -286,7 +289,7 @@ def _columns_of_array(array: Any) -> Iterator[_Column]:
 
 
 def _mark_fractions(array: Any) -> Any:
-    return array > import_module(rows.library_of(array)).floor(array)
+    return array > import_module(item_results.library_of(array)).floor(array)
 
 
 def _has_nan(member: Any) -> bool:
@@ -300,7 +303,7 @@ def _has_inferred_categories(result: Any) -> bool:
 
     They are not if one is unused, or if the function has put them into an order of its own.
     """
-    if rows.is_pandas(result):
+    if item_results.is_pandas(result):
         frame = result if result.ndim == 2 else result.to_frame()
         for position, dtype in enumerate(frame.dtypes):
             if type(dtype).__name__ == "CategoricalDtype" and not dtype.ordered:
@@ -311,7 +314,7 @@ def _has_inferred_categories(result: Any) -> bool:
                 if is_usual_order and len(used_codes) == len(dtype.categories):
                     return True
 
-    if rows.library_of(result) == "pyarrow":
+    if item_results.library_of(result) == "pyarrow":
         is_dictionary = import_module("pyarrow").types.is_dictionary
         return any(
             not chunk.type.ordered
@@ -335,7 +338,11 @@ def _looks_padded(result: Any) -> bool:
             return any(_are_padded_sequences(column) for column in columns)
         return _are_padded_sequences(result)
 
-    if rows.library_of(result) not in ("numpy", "torch") or result.ndim < 2 or 0 in result.shape:
+    if (
+        item_results.library_of(result) not in ("numpy", "torch")
+        or result.ndim < 2
+        or 0 in result.shape
+    ):
         return False
     return result.ndim > 2 or not _are_fractions(result[:, 0].tolist() + result[:, -1].tolist())
 
@@ -344,7 +351,9 @@ def _are_padded_sequences(values: Sequence[Any]) -> bool:
     """Return `_looks_padded` for separate rows, which may be lists, arrays or tensors."""
     lengths = set[int]()
     for value in values:
-        is_array = rows.library_of(value) in ("numpy", "torch") and getattr(value, "ndim", 0) > 0
+        is_array = (
+            item_results.library_of(value) in ("numpy", "torch") and getattr(value, "ndim", 0) > 0
+        )
         if not (type(value) is list or is_array):
             return False
         lengths.add(len(value))

@@ -36,7 +36,7 @@ from tiercluster.values.encodings import COSTLY_S
 from tiercluster.values.envelopes import Large, Metadata, Tokens
 from tiercluster.values.result_keys import ResultKey
 
-from . import claims, rows
+from . import claims, item_results
 from .claims import Claim, Entry, State
 from .explanations import Explainer
 from .history import FunctionHistory
@@ -62,7 +62,8 @@ class Storable(NamedTuple):
 
     Attributes:
         call: The call, with the key for its inputs as they are after the run.
-        batch_size: The number of items in the run, if the value is a row of a batched function.
+        batch_size: The number of items in the run, if the value is an item result of a batched
+            function.
         has_record: Whether the result gets a record in the catalog.
     """
 
@@ -84,19 +85,19 @@ Computation = Callable[[Sequence[Metadata | None]], Procedure[RunResults]]
 _TraceSources = tuple[Metadata, tuple[Input, ...], bool]
 
 
-class _RowTemplate(NamedTuple):
-    """The parts of an entry that are the same for all rows of an array.
+class _ItemResultTemplate(NamedTuple):
+    """The parts of an entry that are the same for all item results of an array.
 
-    A packed row is one item's part of a numeric array, as bytes. If it is not compressed, its
-    entry is ``header + row + trace``.
+    A packed item result is one item's part of a numeric array, as bytes. If it is not compressed,
+    its entry is ``header + item_result + trace``.
 
     Attributes:
-        metadata: The metadata that a row must have to fit this template.
-        row_size_bytes: The size that a row must have to fit this template.
+        metadata: The metadata that an item result must have to fit this template.
+        item_result_size_bytes: The size that an item result must have to fit this template.
     """
 
     metadata: Metadata
-    row_size_bytes: int
+    item_result_size_bytes: int
     header: bytes
     trace: bytes
     flags: int
@@ -200,7 +201,7 @@ class CacheFill:
 
         # The results in a batch are mostly alike, so parts of their encoding are kept and reused.
         self._completed_metadata: dict[_TraceSources, Metadata] = {}
-        self._row_template: _RowTemplate | None = None
+        self._item_result_template: _ItemResultTemplate | None = None
 
     def run(self, compute: Computation) -> Procedure[list[Outcome]]:
         """Claim the keys, compute the results, and store those that were not invalidated."""
@@ -442,12 +443,15 @@ class CacheFill:
                     writes.append(encoded)
             index += 1
 
-            # Hot path: the rows of an array all have the same header. Once one row is encoded, its
-            # header serves as a template for the following rows, up to the first that differs.
-            if self._row_template is not None:
-                similar_rows = self._encode_like_template(self._row_template, results, start=index)
-                writes += similar_rows
-                index += len(similar_rows)
+            # Hot path: the item results of an array all have the same header. Once one item result
+            # is encoded, its header serves as a template for the following item results, up to the
+            # first that differs.
+            if self._item_result_template is not None:
+                similar_item_results = self._encode_like_template(
+                    self._item_result_template, results, start=index
+                )
+                writes += similar_item_results
+                index += len(similar_item_results)
         return writes, not_stored
 
     def _encode(self, index: int, result: Storable) -> Procedure[EncodedResult | Outcome]:
@@ -465,12 +469,15 @@ class CacheFill:
             result = result._replace(call=choice.call)
 
         codec = self._api.values
-        is_row = result.batch_size is not None  # one item's result, from a batched function
-        users_value = rows.part_of(result.value) if is_row else result.value  # without a wrapper
+        is_item_result = result.batch_size is not None  # one item's result, from a batched function
+        users_value = (
+            item_results.part_of(result.value) if is_item_result else result.value
+        )  # without a wrapper
 
-        # A row of numbers is packed as bytes, which the user's own serializer may not accept.
-        must_unpack = is_row and not codec.is_built_in
-        value_to_encode: Any = rows.as_pair(result.value) if must_unpack else result.value
+        # An item result of numbers is packed as bytes, which the user's own serializer may not
+        # accept.
+        must_unpack = is_item_result and not codec.is_built_in
+        value_to_encode: Any = item_results.as_pair(result.value) if must_unpack else result.value
 
         # 1. Serialize the value. This gives a draft, because a pickle cannot be signed yet: its
         #    signature also covers the trace, the list of inputs that a later hit must check.
@@ -486,19 +493,20 @@ class CacheFill:
         is_bulk = len(self._calls) > 1
         entry, flags = self._api.build_entry(payload, payload_flags, metadata, is_bulk=is_bulk)
 
-        # 4. If this is a packed row, let the next rows copy its entry and skip steps 1 to 3.
+        # 4. If this is a packed item result, let the next item results copy its entry and skip
+        # steps 1 to 3.
         if is_bulk and type(value_to_encode) is bytes and type(entry) is bytes:
-            self._remember_row_template(
-                result, metadata, row=value_to_encode, entry=entry, flags=flags
+            self._remember_item_result_template(
+                result, metadata, item_result=value_to_encode, entry=entry, flags=flags
             )
 
         size_bytes = sum(map(len, draft.buffers))
         return self._build_write(index, result, entry, flags, size_bytes=size_bytes)
 
     def _encode_like_template(
-        self, template: _RowTemplate, results: RunResults, *, start: int
+        self, template: _ItemResultTemplate, results: RunResults, *, start: int
     ) -> list[EncodedResult]:
-        """Encode the rows of an array by putting each between the template's header and trace.
+        """Encode packed item results by putting each between the template's header and trace.
 
         This is a shortcut for `_encode`. It begins at the index ``start``, and stops before the
         first result that does not fit the template.
@@ -513,39 +521,43 @@ class CacheFill:
             if not isinstance(result, Storable):
                 break
 
-            row = result.value
+            item_result = result.value
             fits_template = (
-                type(row) is bytes and len(row) == size_bytes and result.metadata is metadata
+                type(item_result) is bytes
+                and len(item_result) == size_bytes
+                and result.metadata is metadata
             )
             if not fits_template:
                 break
             if result.call.key != claim.key:
                 break  # The run has changed the key, so the new key has to be claimed first.
 
-            data = header + row + trace
+            data = header + item_result + trace
             if result.has_record:
                 writes.append(self._build_write(index, result, data, flags, size_bytes=size_bytes))
             else:
-                # Hot path: this is `_build_write` for a row without a record. ``_new(Entry, ...)``
-                # is a quicker way to write ``Entry(...)``.
+                # Hot path: this is `_build_write` for an item result without a record.
+                # ``_new(Entry, ...)`` is a quicker way to write ``Entry(...)``.
                 entry = _new(Entry, (claim, data, flags, no_record))
                 writes.append(_new(EncodedResult, (index, entry, metadata, size_bytes, no_record)))
         return writes
 
-    def _remember_row_template(
-        self, result: Storable, metadata: Metadata, *, row: bytes, entry: bytes, flags: int
+    def _remember_item_result_template(
+        self, result: Storable, metadata: Metadata, *, item_result: bytes, entry: bytes, flags: int
     ) -> None:
-        """Keep the bytes around a row in its entry, so that the next row can be encoded quickly."""
-        is_metadata_shared_by_rows = (
+        """Keep the bytes around an item result in its entry, to encode the next one quickly."""
+        is_metadata_shared_by_item_results = (
             metadata is result.metadata or metadata in self._completed_metadata.values()
         )
-        if not is_metadata_shared_by_rows:
+        if not is_metadata_shared_by_item_results:
             return
 
-        header, found_row, trailer = entry.partition(row)
-        is_uncompressed = found_row and trailer == metadata.trace
+        header, found_item_result, trailer = entry.partition(item_result)
+        is_uncompressed = found_item_result and trailer == metadata.trace
         if is_uncompressed:
-            self._row_template = _RowTemplate(result.metadata, len(row), header, trailer, flags)
+            self._item_result_template = _ItemResultTemplate(
+                result.metadata, len(item_result), header, trailer, flags
+            )
 
     def _complete_trace(
         self, result: Storable, pickle_inputs: tuple[Input, ...], *, has_project_path: bool
@@ -560,7 +572,8 @@ class CacheFill:
         Returns:
             The result's metadata, with the new trace.
         """
-        # The rows of a batch mostly have the same metadata, which is then completed only once.
+        # The item results of a batch mostly have the same metadata, which is then completed only
+        # once.
         sources = (result.metadata, pickle_inputs, has_project_path)
         completed_metadata = self._completed_metadata.get(sources)
         if completed_metadata is not None:
@@ -591,9 +604,10 @@ class CacheFill:
         trust = self._context.trust
         metadata = result.metadata._replace(trace=trust.sign(result.call, trace))
 
-        # A signature is valid for only one key, so the next rows can reuse only an unsigned trace.
-        is_row_of_batch = result.batch_size is not None
-        if is_row_of_batch and not trust.needs_signature(trace):
+        # A signature is valid for only one key, so the next item results can reuse only an unsigned
+        # trace.
+        is_item_result_of_batch = result.batch_size is not None
+        if is_item_result_of_batch and not trust.needs_signature(trace):
             self._completed_metadata[sources] = metadata
         return metadata
 

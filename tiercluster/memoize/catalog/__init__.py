@@ -6,7 +6,7 @@ are used throughout the package:
 record        the catalog entry that describes one result
 code version  the hash of a function's code and globals, which is a part of each default key
 default key   a key that tiercluster derives, as opposed to a *custom key* from ``key=``
-row           the result for one item of a batched function; most quick rows have no record
+item result   the result for one item of a batched function; most quick ones have no record
 revision      a function's code and the versions of its libraries, as some process has used them
 change        the difference between two revisions; it is *kept* if a user has declared it harmless
 

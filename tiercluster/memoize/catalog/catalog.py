@@ -81,7 +81,7 @@ from .records import (
     CodeVersion,
     Digests,
     Record,
-    UnrecordedRows,
+    UnrecordedItemResults,
 )
 from .reports import escape_unprintable
 from .stored import cost_in
@@ -186,7 +186,7 @@ class Catalog:
         if record.is_sample:
             # Most results of this batch have no record, and listings learn of them only through
             # this entry. So update it, with the highest priority so that it lasts as long as they.
-            entry = CodeVersion(shorten_digests(symbols), _unrecorded_rows_like(record))
+            entry = CodeVersion(shorten_digests(symbols), _unrecorded_item_results_like(record))
             yield from self._write_version(record, entry, flags | COST, overwrite=True)
         elif symbols and self._version_throttle.allows(record.version):
             # This process has not stored the entry recently. The hashes of a version never change,
@@ -390,9 +390,9 @@ class Catalog:
         return [counts[key] for key in keys]
 
 
-def _unrecorded_rows_like(record: Record) -> UnrecordedRows:
+def _unrecorded_item_results_like(record: Record) -> UnrecordedItemResults:
     """Describe the results of a batch that have no records, given the record of one that has."""
-    return UnrecordedRows(
+    return UnrecordedItemResults(
         function=record.function,
         size_bytes=record.size_bytes,
         stored_at=record.stored_at,

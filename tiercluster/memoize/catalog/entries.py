@@ -38,7 +38,7 @@ from .records import (
     FunctionName,
     Label,
     Record,
-    UnrecordedRows,
+    UnrecordedItemResults,
     parse_entry,
 )
 
@@ -97,14 +97,14 @@ def parse_synthetic_record(encoded_key: bytes, data: bytes | None) -> Record | N
     """Make up a record that stands for all unrecorded results of a batched function.
 
     A record normally describes one result in listings. To save time, a batched function stores most
-    results (rows) without one. Their summary is in the entry for that version of its code instead.
+    item results without one. Their summary is in the entry for that version of its code instead.
 
     Args:
         encoded_key: The key of the entry for the code version.
         data: That entry. The result is None if it is invalid, or has no such summary.
     """
     code_version = parse_entry(CodeVersion, data)
-    if code_version is None or code_version.rows is None:
+    if code_version is None or code_version.item_results is None:
         return None
 
     namespace = scope_of(encoded_key)
@@ -113,27 +113,29 @@ def parse_synthetic_record(encoded_key: bytes, data: bytes | None) -> Record | N
         return None
 
     # Anyone may have written the entry, so check that it is under the key of the function it names.
-    record = _record_standing_for(code_version.rows, namespace, version)
+    record = _record_standing_for(code_version.item_results, namespace, version)
     expected_key = catalog_keys_of(record).symbols(version)
     return record if encoded_key == expected_key else None
 
 
-def _record_standing_for(rows: UnrecordedRows, namespace: bytes, version: str) -> Record:
-    """Return a record with what the summary of some rows tells, and with its other fields empty."""
+def _record_standing_for(
+    item_results: UnrecordedItemResults, namespace: bytes, version: str
+) -> Record:
+    """Return a record with what a summary of item results tells, and no other fields."""
     return Record(
         namespace=namespace,
-        function=rows.function,
+        function=item_results.function,
         key=b"",
         version=version,
         arguments="",
-        size_bytes=rows.size_bytes,
-        stored_at=rows.stored_at,
+        size_bytes=item_results.size_bytes,
+        stored_at=item_results.stored_at,
         cost_s=0.0,
         ttl_s=None,
         tokens=NO_TOKENS,
         inputs=(),
         batch_size=0,
-        used_network_without_ttl=rows.used_network_without_ttl,
+        used_network_without_ttl=item_results.used_network_without_ttl,
     )
 
 
@@ -198,7 +200,7 @@ def read_records(encoded_keys: Sequence[bytes]) -> Procedure[list[Record]]:
 
 
 def read_synthetic_records(catalog_keys: Iterable[bytes]) -> Procedure[list[Record]]:
-    """Return a made-up record for each code version under these keys that has unrecorded rows."""
+    """Return a made-up record for each of these code versions with unrecorded item results."""
     version_keys = [key for key in catalog_keys if is_key_of_code_version(key)]
     records = yield from read_entries(version_keys, parse_synthetic_record)
     return [record for record in records.values() if record is not None]

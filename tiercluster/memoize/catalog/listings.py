@@ -5,8 +5,8 @@
 
 The key of a record gives the key of its result, once the function's name is known. Further records
 are read only for what neither tells: a custom key, a size that the store does not know, and which
-of several versions is the newest. The rows of a batched function may have no records, so their
-keys are scanned instead. See docs/design/calls.md#the-catalog.
+of several versions is the newest. The item results of a batched function may have no records, so
+their keys are scanned instead. See docs/design/calls.md#the-catalog.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class ListedFunction:
 
     @property
     def is_empty(self) -> bool:
-        """Whether only the entries of its code versions are left. Valid after `count_rows`."""
+        """Whether only its code versions' entries are left. Valid after `count_item_results`."""
         return not (self._has_records or self._result_count or self._last_uncached_call)
 
     @property
@@ -194,7 +194,7 @@ class ListedFunction:
         """
         for batch in in_batches(record_keys):
             if version in self._batched_versions:
-                return  # Most of its results have no record, so `count_rows` counts them.
+                return  # Most of its results have no record, so `count_item_results` counts them.
             if version in self._default_key_versions:
                 yield from self._count_default_key_results(version, batch)
             else:
@@ -206,8 +206,8 @@ class ListedFunction:
         stored_records = yield from filter_stored(self.api, records)
         self._add_to_totals(stored_records)
 
-    def count_rows(self) -> Procedure[None]:
-        """Count the results (rows) of a batched function by their keys, as most have no record.
+    def count_item_results(self) -> Procedure[None]:
+        """Count the item results of a batched function by their keys, as most have no record.
 
         Call this after all calls of `count_results`.
         """
@@ -218,17 +218,17 @@ class ListedFunction:
         scan = scans.KeyScan(self.api, default_key_prefix, match=None, limit=None)
         while not scan.is_done:
             page = yield from scan.encoded_keys()
-            yield from self._add_rows_to_totals(page)
+            yield from self._add_item_results_to_totals(page)
 
-    def _add_rows_to_totals(self, result_keys: Sequence[bytes]) -> Procedure[None]:
+    def _add_item_results_to_totals(self, result_keys: Sequence[bytes]) -> Procedure[None]:
         """Count the valid results under these keys that a batched version has stored."""
-        rows = yield from peek_stored_results(self.api, result_keys)
-        for row in rows:
-            version = code_version_in(row.encoded_key)
-            if version in self._batched_versions and not row.is_invalidated:
+        item_results = yield from peek_stored_results(self.api, result_keys)
+        for item_result in item_results:
+            version = code_version_in(item_result.encoded_key)
+            if version in self._batched_versions and not item_result.is_invalidated:
                 self._result_count += 1
-                self._bytes_by_version[version] += row.size_bytes or self.typical_bytes
-                self._saved_bytes += row.saved_bytes
+                self._bytes_by_version[version] += item_result.size_bytes or self.typical_bytes
+                self._saved_bytes += item_result.saved_bytes
 
     def find_newest_records(
         self, catalog_keys: Sequence[bytes], versions: Collection[str]
@@ -343,7 +343,7 @@ class ListedFunction:
         is_classified = record.version in self._default_key_versions
         if not is_classified and self._has_default_key(record):
             self._default_key_versions.add(record.version)
-            if record.is_row:  # one item's result, from a batched function
+            if record.is_item_result:  # one item's result, from a batched function
                 self._batched_versions.add(record.version)
 
     def _has_default_key(self, record: Record) -> bool:
@@ -383,7 +383,7 @@ class ListedFunction:
 
     def _add_to_totals(self, stored_records: Sequence[StoredRecord]) -> None:
         for record, saved_bytes in stored_records:
-            if record.version in self._batched_versions:  # `count_rows` finds its result
+            if record.version in self._batched_versions:  # `count_item_results` finds its result
                 continue
             self._result_count += 1
             self._bytes_by_version[record.version] += record.size_bytes
@@ -491,7 +491,7 @@ class Listing:
 
         all_stats = []
         for function in functions:
-            yield from function.count_rows()
+            yield from function.count_item_results()
             if not function.is_empty:
                 all_stats.append((yield from function.read_stats()))
         return sorted(all_stats, key=lambda stats: (-stats.size_bytes, stats.name))

@@ -1,10 +1,10 @@
 """The record of a cached result: the catalog entry that describes it.
 
-Each result has a record, with one exception. For a quick row of a batched function, writing the
-record would take a good part of the time that a hit saves. So a large batch of such rows stores
-records for only a *sample* of them; see `is_sampled`. The other rows are found by their keys, which
-name the function and its version. The sample may be invalidated or evicted before those rows, so
-the entry of their `CodeVersion` names the function, too.
+Each result has a record, with one exception. For a quick item result of a batched function, writing
+the record would take a good part of the time that a hit saves. So a large batch of such item
+results stores records for only a *sample* of them; see `is_sampled`. The other item results are
+found by their keys, which name the function and its version. The sample may be invalidated or
+evicted before those item results, so the entry of their `CodeVersion` names the function, too.
 
 A store finds a record's result by the positions of three fields (`operations/record_subjects.py`).
 """
@@ -34,9 +34,10 @@ MAX_ENTRY_ITEMS: Final = 3 * MAX_SYMBOLS + 24  # CBOR items in an entry; a symbo
 NO_VERSION: Final = ""  # the code version of a result with a custom key
 NO_TOKENS: Final = in_envelope(b"", RAW, Metadata())  # the `Record.tokens` of a result without tags
 
-MAX_UNSAMPLED_ROWS: Final = 32  # a batch up to this size has a record for each row
-QUICK_ROW_S: Final = 0.001  # so does a batch whose rows have each taken at least this long
-SAMPLE_ROWS: Final = 8  # the rows that get a record in any other batch, if it is a call's first
+# Each item result gets a record if its batch is no larger than this, or if it took this long.
+MAX_UNSAMPLED_ITEM_RESULTS: Final = 32
+QUICK_ITEM_RESULT_S: Final = 0.001
+SAMPLE_ITEM_RESULTS: Final = 8  # get a record in any other batch, if it is a call's first
 
 
 _Seconds = Annotated[float, Range(0, 2**40)]
@@ -59,7 +60,8 @@ class Record:
         inputs: The truncated hashes of the call's arguments and external inputs, by name.
         busy_s: The time that the run would take on an idle machine; None if it mostly waited.
         pattern: Matches all keys of the function's key template, if `clear` goes by that.
-        batch_size: The number of items in the run, if the result is a row of a batched function.
+        batch_size: The number of items in the run, if the result is an item result of a batched
+            function.
         used_network_without_ttl: Whether the result holds the answer of a server, for ever.
     """
 
@@ -84,13 +86,13 @@ class Record:
         return self.version == NO_VERSION
 
     @property
-    def is_row(self) -> bool:
+    def is_item_result(self) -> bool:
         """Whether the function is batched, so that it may have results without a record."""
         return self.batch_size is not None
 
     @property
     def is_sample(self) -> bool:
-        """Whether other rows of the same batch were stored without a record."""
+        """Whether other item results of the same batch were stored without a record."""
         return is_sampled(self.version, self.batch_size, self.cost_s)
 
     @property
@@ -104,8 +106,8 @@ class Record:
 
 
 @dataclass(frozen=True, slots=True)
-class UnrecordedRows:
-    """Describes a code version's rows that have no records. The fields are those of `Record`."""
+class UnrecordedItemResults:
+    """Describes a code version's item results without records, in the fields of `Record`."""
 
     function: FunctionName
     size_bytes: Unsigned
@@ -119,15 +121,15 @@ class CodeVersion:
 
     Attributes:
         digests: The short hashes of its code and globals, by label.
-        rows: Set if the version has stored rows without records.
+        item_results: Set if the version has stored item results without records.
     """
 
     digests: Digests
-    rows: UnrecordedRows | None = None
+    item_results: UnrecordedItemResults | None = None
 
 
 def is_sampled(version: str, batch_size: int | None, cost_s: float) -> bool:
-    """Return whether at most `SAMPLE_ROWS` of a run's results get a record.
+    """Return whether at most `SAMPLE_ITEM_RESULTS` of a run's results get a record.
 
     Args:
         version: The version of the function's code. Results with custom keys have none, and always
@@ -137,7 +139,7 @@ def is_sampled(version: str, batch_size: int | None, cost_s: float) -> bool:
     """
     if version == NO_VERSION or batch_size is None:
         return False
-    return batch_size > MAX_UNSAMPLED_ROWS and cost_s < QUICK_ROW_S
+    return batch_size > MAX_UNSAMPLED_ITEM_RESULTS and cost_s < QUICK_ITEM_RESULT_S
 
 
 # A record leaves out its last fields if they have their defaults.

@@ -37,7 +37,7 @@ def list_results(
     all_records, stored_records = yield from _read_catalog(catalog, on_keys)
 
     # Most results of a batched function have no record, and must be found by their keys.
-    is_batched = any(record.is_row for record in all_records)
+    is_batched = any(record.is_item_result for record in all_records)
     if is_batched:
         stored_records += yield from _make_up_missing_records(
             catalog, all_records, stored_records, on_keys

@@ -1,11 +1,11 @@
-"""Splits the result of a batched function into one row for each item, and joins rows again.
+"""Splits the result of a batched function into item results, and joins those again.
 
-A row is a pair of the result's type name and the item's part of the result. The row of a small
-numeric array, such as an embedding, is instead *packed*: it is the bytes of a .npy file.
+An item result is a pair: the name of the result's type, and the item's part of the result. For a
+small numeric array, such as an embedding, it is instead *packed*: the bytes of a .npy file.
 
-A row holds the type's name because a call whose items all hit must return the type that the
-function would. The part of an array or a table keeps its first axis, with a length of one. Packed
-rows are split, stored and joined without an array for each item.
+The type's name is needed because a call whose items all hit must return the type that the function
+would. The part of an array or a table keeps its first axis, with a length of one. Packed item
+results are split, stored and joined without an array for each item.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from typing import Any, Final, NamedTuple
 from tiercluster.values.classes import package_of
 
 Pair = list[Any]  # [type name, part]; it is a plain list because it is stored like this
-Row = Pair | bytes
+ItemResult = Pair | bytes
 
 _SEQUENCE_TYPES: Final = frozenset(("builtins.list", "builtins.tuple"))
 _ARRAY: Final = "numpy.ndarray"
-_ROWS_PER_COPY: Final = 64  # so that joining packed rows needs little memory besides the result
+_ITEM_RESULTS_PER_COPY: Final = 64  # so that a join needs little memory besides its result
 _WITH_LABELS = " with labels"  # ends the type name of a pandas result whose index names its items
 # The dtypes that pandas gives to a column of Python's values, depending on which are among them.
 _INFERRED_DTYPES = frozenset(("bool", "int64", "float64", "str", "object"))
@@ -78,8 +78,8 @@ def is_pandas(value: Any) -> bool:
 
 def split(
     result: Any, items: Sequence[Any], split_arguments: Sequence[Any], function_name: str
-) -> list[Row]:
-    """Split the result of a batch into one row for each item.
+) -> list[ItemResult]:
+    """Split the result of a batch into its item results.
 
     Args:
         result: What the function has returned.
@@ -100,7 +100,7 @@ def split(
         type_name += _WITH_LABELS  # so that `join` keeps the index instead of renumbering the rows
     if library == "scipy":
         result = result.tocsr()  # not all sparse formats can be sliced
-    return _take_rows(result, type_name, row_count=len(items))
+    return _take_item_results(result, type_name, item_count=len(items))
 
 
 def _check_splittable(result: Any, type_name: str, *, item_count: int) -> None:
@@ -121,26 +121,26 @@ def _check_one_row_per_item(result: Any, function_name: str, *, item_count: int)
         raise ValueError(f"{function_name} returned {row_count} results for {item_count} items")
 
 
-def _take_rows(result: Any, type_name: str, *, row_count: int) -> list[Row]:
-    """Return a result's rows. Small rows of a numeric array are raw bytes, which is quicker."""
+def _take_item_results(result: Any, type_name: str, *, item_count: int) -> list[ItemResult]:
+    """Return the item results. Small rows of a numeric array are packed, which is quicker."""
     if type_name == _ARRAY:
-        packed_rows = _pack_rows(result)
-        if packed_rows is not None:
-            return packed_rows
+        packed_item_results = _pack_item_results(result)
+        if packed_item_results is not None:
+            return packed_item_results
 
     take_part = _RESULT_TYPES[type_name].take_part
-    return [[type_name, take_part(result, index)] for index in range(row_count)]
+    return [[type_name, take_part(result, index)] for index in range(item_count)]
 
 
-def _pack_rows(array: Any) -> list[Row] | None:
-    """Return the packed rows of an array; None unless they are small arrays of numbers."""
+def _pack_item_results(array: Any) -> list[ItemResult] | None:
+    """Return the packed item results of an array; None unless they are small arrays of numbers."""
     first_part = array[:1]
-    first_row = _numpy_formats().pack_small_array(first_part)
-    if first_row is None:
+    first_item_result = _numpy_formats().pack_small_array(first_part)
+    if first_item_result is None:
         return None
 
     part_bytes = first_part.nbytes
-    header = first_row[:-part_bytes]
+    header = first_item_result[:-part_bytes]
     numbers = memoryview(array.tobytes())
     starts = range(0, len(numbers), part_bytes)
     return [header + numbers[start : start + part_bytes] for start in starts]
@@ -249,12 +249,14 @@ def _integer_index_identifies_items(result: Any, items: Sequence[Any]) -> bool:
     raise Unsplittable("returns a pandas index of numbers that may depend on the batch")
 
 
-def contain_batch_positions(rows: Sequence[Row], items: Sequence[Any]) -> bool:
+def contain_batch_positions(item_results: Sequence[ItemResult], items: Sequence[Any]) -> bool:
     """Return whether a field of the results seems to be each item's position in the batch.
 
     Such a field counts up from 0 or 1. The answer is False if the items themselves do so too.
     """
-    return _has_counting_field([element_of(row) for row in rows]) and not _are_numbered(items)
+    return _has_counting_field(
+        [element_of(item_result) for item_result in item_results]
+    ) and not _are_numbered(items)
 
 
 def _are_numbered(items: Sequence[Any]) -> bool:
@@ -289,34 +291,35 @@ def _fields_of(record: Any, depth: int = 0) -> Iterator[Any]:
         yield record
 
 
-# --- single rows ----------------------------------------------------------------------------------
+# --- single item results -------------------------------------------------------------------------
 
 
-def select_rows[K](values: Mapping[K, Any]) -> dict[K, Row]:
-    """Keep the cached values that are valid rows. With ``key=``, a key may hold something else.
+def select_item_results[K](values: Mapping[K, Any]) -> dict[K, ItemResult]:
+    """Keep the valid item results. With ``key=``, a key may hold something else.
 
-    A row is either a ``[type name, data]`` pair, or a small array that is "packed" as .npy bytes.
+    An item result is either a ``[type name, data]`` pair, or a small array that is "packed" as .npy
+    bytes.
     """
-    rows = {}
+    item_results = {}
 
-    # Parsing each packed row would be slow. So remember the header and size of the last valid one,
-    # and accept a row without parsing if it has the same.
+    # Parsing each packed item result would be slow. So remember the header and size of the last
+    # valid one, and accept an item result without parsing if it has the same.
     valid_header = b""
     valid_size = None
     for key, value in values.items():
         if type(value) is not bytes:
             if _is_pair(value):
-                rows[key] = value
+                item_results[key] = value
         elif len(value) == valid_size and value.startswith(valid_header):
-            rows[key] = value
-        elif _is_packed_row(value):
-            rows[key] = value
+            item_results[key] = value
+        elif _is_packed_item_result(value):
+            item_results[key] = value
             valid_header = _header_of(value)
             valid_size = len(value)
-    return rows
+    return item_results
 
 
-def _is_packed_row(data: bytes) -> bool:
+def _is_packed_item_result(data: bytes) -> bool:
     try:
         _numpy_formats().unpack_small_array(data)
     except Exception:  # noqa: BLE001 - these are another writer's bytes, or numpy is not installed
@@ -324,16 +327,16 @@ def _is_packed_row(data: bytes) -> bool:
     return True
 
 
-def _header_of(packed_row: bytes) -> bytes:
-    part = _numpy_formats().unpack_small_array(packed_row)
-    return packed_row[: -part.nbytes]
+def _header_of(packed_item_result: bytes) -> bytes:
+    part = _numpy_formats().unpack_small_array(packed_item_result)
+    return packed_item_result[: -part.nbytes]
 
 
-def as_pair(row: Row) -> Pair:
-    """Return the name of a row's type and its data, unpacking the row if it is packed."""
-    if isinstance(row, bytes):
-        return [_ARRAY, _numpy_formats().unpack_small_array(row).copy()]
-    return row
+def as_pair(item_result: ItemResult) -> Pair:
+    """Return the type's name and the data of an item result, unpacking it if necessary."""
+    if isinstance(item_result, bytes):
+        return [_ARRAY, _numpy_formats().unpack_small_array(item_result).copy()]
+    return item_result
 
 
 @cache
@@ -348,19 +351,19 @@ def _is_pair(value: Any) -> bool:
     return type(type_name) is str and type_name in _RESULT_TYPES
 
 
-def is_from_sequence(row: Row) -> bool:
-    """Return whether a row was taken from a list or a tuple."""
-    return not isinstance(row, bytes) and row[0] in _SEQUENCE_TYPES
+def is_from_sequence(item_result: ItemResult) -> bool:
+    """Return whether an item result was taken from a list or a tuple."""
+    return not isinstance(item_result, bytes) and item_result[0] in _SEQUENCE_TYPES
 
 
-def part_of(row: Row) -> Any:
-    """Return the data of a row, without the name of its type."""
-    return as_pair(row)[1]
+def part_of(item_result: ItemResult) -> Any:
+    """Return the data of an item result, without the name of its type."""
+    return as_pair(item_result)[1]
 
 
-def element_of(row: Row) -> Any:
-    """Return a row as ``result[i]`` would be. Tables and sparse matrices keep both axes."""
-    type_name, part = as_pair(row)
+def element_of(item_result: ItemResult) -> Any:
+    """Return an item result as ``result[i]``. Tables and sparse matrices keep both axes."""
+    type_name, part = as_pair(item_result)
     if type_name in _SEQUENCE_TYPES or type_name.startswith("scipy.") or is_table(part):
         return part
     return part.iloc[0] if type_name.startswith("pandas.") else part[0]
@@ -369,18 +372,18 @@ def element_of(row: Row) -> Any:
 # --- joining --------------------------------------------------------------------------------------
 
 
-def join(rows: Sequence[Row]) -> Any:
-    """Join rows, which may come from different batches, into one result.
+def join(item_results: Sequence[ItemResult]) -> Any:
+    """Join item results, which may come from different batches, into one result.
 
     Raises:
-        Unsplittable: The rows differ in type, shape, columns or dtypes.
+        Unsplittable: The item results differ in type, shape, columns or dtypes.
     """
-    array = _join_packed(rows)  # a shortcut for the rows of a numeric array
+    array = _join_packed(item_results)  # a shortcut for the item results of a numeric array
     if array is not None:
         return array
 
-    # Each row has the name of the result's type, and one item's part of that result.
-    pairs = [as_pair(row) for row in rows]
+    # Each item result has the name of the result's type, and one item's part of that result.
+    pairs = [as_pair(item_result) for item_result in item_results]
     type_names = {type_name for type_name, _ in pairs}
     if len(type_names) > 1:
         raise Unsplittable("returns different types for different batches")
@@ -400,48 +403,52 @@ def join(rows: Sequence[Row]) -> Any:
     return _RESULT_TYPES[type_name].join_parts(parts)
 
 
-def _join_packed(rows: Sequence[Row]) -> Any:
-    """Join rows that are "packed" as .npy bytes into one array, without parsing each of them.
+def _join_packed(item_results: Sequence[ItemResult]) -> Any:
+    """Join packed item results into one array, without parsing each of them.
 
-    Return None unless all rows are packed, and have the same dtype and shape.
+    Return None unless all item results are packed, and have the same dtype and shape.
     """
-    packed_rows = [row for row in rows if isinstance(row, bytes)]
-    if len(packed_rows) < len(rows):
+    packed_item_results = [
+        item_result for item_result in item_results if isinstance(item_result, bytes)
+    ]
+    if len(packed_item_results) < len(item_results):
         return None
 
-    header = _header_of(packed_rows[0])
-    first_array = _numpy_formats().unpack_small_array(packed_rows[0])
-    have_same_header = all(map(bytes.startswith, packed_rows, repeat(header)))
+    header = _header_of(packed_item_results[0])
+    first_array = _numpy_formats().unpack_small_array(packed_item_results[0])
+    have_same_header = all(map(bytes.startswith, packed_item_results, repeat(header)))
     if len(first_array) != 1 or not have_same_header:
         return None
-    return _copy_numbers_into_array(packed_rows, first_array, header_bytes=len(header))
+    return _copy_numbers_into_array(packed_item_results, first_array, header_bytes=len(header))
 
 
-def _copy_numbers_into_array(packed_rows: list[bytes], first_array: Any, header_bytes: int) -> Any:
-    """Build one array from the numbers in packed rows, which are all laid out like the first.
+def _copy_numbers_into_array(
+    packed_item_results: list[bytes], first_array: Any, header_bytes: int
+) -> Any:
+    """Build one array from packed item results, which are all laid out like the first.
 
-    Concatenated, the packed rows look like this:
+    Concatenated, the packed item results look like this:
 
-        | header | numbers of row 0 | header | numbers of row 1 | ...
+        | header | numbers of item 0 | header | numbers of item 1 | ...
                  ^ offset
-                 |<------ row stride ------->|
+                 |<--------- stride --------->|
 
     An array with that offset and stride sees only the numbers, which can then be copied at once.
     """
     numpy = import_module("numpy")
     row_shape = first_array.shape[1:]
-    joined = numpy.empty((len(packed_rows), *row_shape), first_array.dtype)
+    joined = numpy.empty((len(packed_item_results), *row_shape), first_array.dtype)
 
-    row_stride = len(packed_rows[0])
+    stride = len(packed_item_results[0])
     strides_within_row = first_array.strides[1:]
-    for start in range(0, len(packed_rows), _ROWS_PER_COPY):
-        block = packed_rows[start : start + _ROWS_PER_COPY]
+    for start in range(0, len(packed_item_results), _ITEM_RESULTS_PER_COPY):
+        block = packed_item_results[start : start + _ITEM_RESULTS_PER_COPY]
         joined[start : start + len(block)] = numpy.ndarray(
             shape=(len(block), *row_shape),
             dtype=first_array.dtype,
             buffer=b"".join(block),
             offset=header_bytes,
-            strides=(row_stride, *strides_within_row),
+            strides=(stride, *strides_within_row),
         )
     return joined
 
