@@ -15,7 +15,7 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, errors
 from tiercluster.client.setup import connection_of
 from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
-from tiercluster.cluster.session import event_loop, members, pool, shared_session
+from tiercluster.cluster.session import event_loop, members, pool
 from tiercluster.cluster.session.pool import MAX_SESSIONS
 
 from .interrupting import descriptors
@@ -102,7 +102,7 @@ def test_the_shared_session_keeps_deadlines_and_ends_when_idle(
     single: ServedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pool, "MAX_SESSIONS", 0)
-    monkeypatch.setattr(shared_session, "IDLE_S", 0.0)
+    monkeypatch.setattr(pool, "IDLE_S", 0.0)
     single["n1"].script(Kind.GET, lambda _: None)
     with Client(single.address, timeout=0.2) as client:
         for _ in range(2):

@@ -29,9 +29,8 @@ from tiercluster.platforms.polling import watches_descriptors
 
 from .attempt import Attempt
 from .merged_reads import MergedRead, group_reads, may_merge
-from .pool import MAX_SESSIONS, Pool, counts_of
+from .pool import MAX_SESSIONS, Pool, SharedCall, SharedSession, counts_of
 from .session import Session
-from .shared_session import SharedCall, SharedSession
 
 MIN_RETRY_TIME_S = 0.002  # with less time left, a merged read is not retried alone
 _TOO_LATE = DeadlineExceeded(
