@@ -17,7 +17,7 @@ from tests.harness.memory_node import Going, Memory
 from tiercluster import Client
 from tiercluster.client import background
 from tiercluster.embedded.background_sync import BackgroundSync
-from tiercluster.memoize.calls import batches
+from tiercluster.memoize.calls import batches, item_results
 from tiercluster.memoize.catalog.records import (
     MAX_UNSAMPLED_ITEM_RESULTS,
     QUICK_ITEM_RESULT_S,
