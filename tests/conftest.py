@@ -45,7 +45,7 @@ def pytest_collection_finish() -> None:
     # The client loads these on first use. If that happened in a test that has changed a constant,
     # such as the number of slots, they would keep its value for all later tests.
     for module in (
-        *("calls.files", "calls.scans", "client.files", "embedded.transfers"),
+        *("procedures.files", "procedures.scans", "client.files", "embedded.transfers"),
         *("cluster.scans", "cluster.large.storing", "cluster.protocol.node_status"),
         *("memoize.calls.batches", "memoize.calls.changes", "memoize.calls.computing"),
     ):

@@ -54,7 +54,6 @@ from typing import TYPE_CHECKING, Any
 from tiercluster import errors
 
 if TYPE_CHECKING:
-    from tiercluster.calls.results import Item, Placement, Stats, TierStatus
     from tiercluster.client.archives.exports import Exported, export_archive
     from tiercluster.client.archives.imports import Imported, import_archive
     from tiercluster.client.async_client import AsyncClient
@@ -66,6 +65,7 @@ if TYPE_CHECKING:
     from tiercluster.memoize.catalog.reports import CachedResult, Explanation, FunctionStats
     from tiercluster.memoize.reach.declarations import constant
     from tiercluster.memoize.switches import cached_off, cached_refresh
+    from tiercluster.procedures.results import Item, Placement, Stats, TierStatus
     from tiercluster.tiermap import Event
     from tiercluster.values.serialization import DEFAULT
     from tiercluster.values.serializers import Serializer
@@ -121,11 +121,11 @@ _HOMES = {
     "Exported": "client.archives.exports",
     "FunctionStats": "memoize.catalog.reports",
     "Imported": "client.archives.imports",
-    "Item": "calls.results",
-    "Placement": "calls.results",
+    "Item": "procedures.results",
+    "Placement": "procedures.results",
     "Serializer": "values.serializers",
-    "Stats": "calls.results",
-    "TierStatus": "calls.results",
+    "Stats": "procedures.results",
+    "TierStatus": "procedures.results",
     "async_connect": "client.connect",
     "async_local": "client.local",
     "cached_off": "memoize.switches",

@@ -18,13 +18,13 @@ from typing import Any
 from opentelemetry import metrics, trace
 
 from tiercluster import __version__
-from tiercluster.calls.api import TIER_NAMES
 from tiercluster.client import async_client, client
 from tiercluster.cluster.protocol.routing import Router, slots_of
 from tiercluster.cluster.session.operations import MapOp, router_of
 from tiercluster.errors import TierclusterError, public_name
 from tiercluster.operations.operations import FoundIn, GetOp, Operation
 from tiercluster.operations.steps import Step
+from tiercluster.procedures.api import TIER_NAMES
 
 __all__ = ["AsyncClient", "Client"]
 

@@ -166,7 +166,7 @@ NODES = (
     "tiercluster/operations/",
 )
 FUNCTIONS = ("tiercluster/memoize/", "tiercluster/values/", "tiercluster/client/")
-REAL_NODES = (*NODES, "tiercluster/calls/", "tests/harness/")
+REAL_NODES = (*NODES, "tiercluster/procedures/", "tests/harness/")
 LONG_S = 2 * 3600
 
 WEEKLY = [
@@ -220,7 +220,7 @@ WEEKLY = [
         timeout_s=LONG_S,
         subject=(
             *("tiercluster/contrib/", "tiercluster/values/"),
-            *("tiercluster/calls/", "tests/integration/contrib/upstream/"),
+            *("tiercluster/procedures/", "tests/integration/contrib/upstream/"),
         ),
     ),
     Stage(

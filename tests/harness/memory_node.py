@@ -9,14 +9,14 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from tests.harness.options import cluster_options
-from tiercluster.calls.api import Api
-from tiercluster.calls.failures import Swallowed
 from tiercluster.cluster.protocol.messages import Delete, Peek, Peeked, Status
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.operations import MapOp, build_request, read_reply
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.operations.operations import Operation
 from tiercluster.operations.steps import Compute, Pause, Procedure, Step
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.failures import Swallowed
 from tiercluster.values.keys import LOCKS_MARK, Space
 
 from .memory_cluster import MemoryCluster, joined

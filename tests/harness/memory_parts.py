@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from tiercluster.calls import api
 from tiercluster.cluster.large import context, download, transfer, upload
 from tiercluster.cluster.large.transfer import PartOp
 from tiercluster.cluster.protocol.messages import (
@@ -30,6 +29,7 @@ from tiercluster.node.store.parts.part_table import PartTable
 from tiercluster.operations.operations import Operation
 from tiercluster.operations.parts import Part, read_part
 from tiercluster.operations.steps import CpuWork, Pause, Procedure, Step, run
+from tiercluster.procedures import api
 
 from .memory_cluster import MemoryCluster, MemoryNode, joined
 from .memory_node import calls

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from tiercluster.calls.api import Api
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.catalog.records import Record
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures.api import Api
 from tiercluster.values.encodings import RAW
 
 

@@ -7,11 +7,11 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 from unittest.mock import patch
 
-from tiercluster.calls import files
 from tiercluster.client import copies
 from tiercluster.cluster.large import download, transfer, upload
 from tiercluster.node.store.parts import service
 from tiercluster.operations import compression, parts
+from tiercluster.procedures import files
 from tiercluster.values import envelopes, serialization
 
 PART_PIECES = 4

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from tests.harness.memory_node import Memory
-from tiercluster.calls import api, circuit_breaker, failures, locks
 from tiercluster.common.chance import chance
 from tiercluster.memoize.calls import (
     cached_calls,
@@ -14,6 +13,7 @@ from tiercluster.memoize.calls import (
     result_writer,
     single_flight,
 )
+from tiercluster.procedures import api, circuit_breaker, failures, locks
 
 
 class ForgetfulDict(dict):

@@ -16,10 +16,10 @@ from typing import Any
 
 import click
 
-from tiercluster.calls.files import NotBytes
-from tiercluster.calls.results import Item
 from tiercluster.client.client import Client
 from tiercluster.memoize.catalog.reports import escape_unprintable
+from tiercluster.procedures.files import NotBytes
+from tiercluster.procedures.results import Item
 from tiercluster.values.allowed import is_scalar
 from tiercluster.values.keys import encode_text
 from tiercluster.values.library_shapes import library_name

@@ -30,9 +30,6 @@ from typing import (
     overload,
 )
 
-from tiercluster.calls import scans
-from tiercluster.calls.files import open_file
-from tiercluster.calls.results import Item, Placement, Stats, TierStatus
 from tiercluster.common.event_loops import in_thread, take_turn
 from tiercluster.common.units import Duration
 from tiercluster.errors import TierclusterError
@@ -49,6 +46,9 @@ from tiercluster.operations.steps import (
     YieldToEventLoop,
     run_async,
 )
+from tiercluster.procedures import scans
+from tiercluster.procedures.files import open_file
+from tiercluster.procedures.results import Item, Placement, Stats, TierStatus
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import DEFAULT, TTL, Default
 from tiercluster.values.serializers import Serializer, SerializerName

@@ -17,9 +17,6 @@ from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
 
-from tiercluster.calls.circuit_breaker import CircuitBreaker
-from tiercluster.calls.locks import MAX_SLACK_S, RENEW_S, ROUND_S, LockRegistry
-from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import OnDemand
 from tiercluster.errors import TierclusterError, Unavailable
@@ -29,6 +26,9 @@ from tiercluster.operations.operations import Operation
 from tiercluster.operations.options import Options
 from tiercluster.operations.steps import Compute, Pause, Procedure, Step, run, with_deadline
 from tiercluster.platforms.portable import system
+from tiercluster.procedures.circuit_breaker import CircuitBreaker
+from tiercluster.procedures.locks import MAX_SLACK_S, RENEW_S, ROUND_S, LockRegistry
+from tiercluster.procedures.unconfirmed import Unconfirmed
 from tiercluster.values.keys import Space
 
 DELETE_RETRY_INTERVAL_S = 0.2

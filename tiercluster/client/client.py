@@ -1,7 +1,7 @@
 """`Client`, the blocking client for a cache.
 
-The logic of each call is a *procedure* in the package `calls`: a generator that yields the requests
-to send, and does no I/O itself. This client sends those requests and waits for the replies.
+The logic of each call is in the package `procedures`, as a generator that yields the requests to
+send, and does no I/O itself. This client sends those requests and waits for the replies.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from typing import (
     overload,
 )
 
-from tiercluster.calls import scans
-from tiercluster.calls.api import Api
-from tiercluster.calls.results import Item, Placement, Stats, TierStatus
 from tiercluster.common.units import Duration
 from tiercluster.errors import TierclusterError
 from tiercluster.operations.interface import AsyncConnection, Connection
 from tiercluster.operations.operations import GetOp, Mode, Operation
 from tiercluster.operations.steps import Compute, Pause, Procedure, Resume, Step, run
+from tiercluster.procedures import scans
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.results import Item, Placement, Stats, TierStatus
 from tiercluster.values.encodings import ENVELOPE
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import DEFAULT, TTL, Default
@@ -488,7 +488,7 @@ class Client(BaseClient[Connection]):
             SerializationError: The value to read is not ``bytes``.
             ValueTooLarge: ``size`` is more than the cluster's disks can hold.
         """
-        from tiercluster.calls.files import open_file  # noqa: PLC0415
+        from tiercluster.procedures.files import open_file  # noqa: PLC0415
 
         from .files import as_file  # noqa: PLC0415
 

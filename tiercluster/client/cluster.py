@@ -12,8 +12,6 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from tiercluster.calls.api import Api
-from tiercluster.calls.results import Placement, TierStatus
 from tiercluster.cluster.cluster_store import ClusterStore, Copies
 from tiercluster.cluster.net.curve_keys import load_client_keys
 from tiercluster.cluster.protocol.codec import decode_plain
@@ -43,6 +41,8 @@ from tiercluster.operations.key_slots import slot_of
 from tiercluster.operations.operations import Operation
 from tiercluster.operations.options import DiskCacheOptions, check_timeout
 from tiercluster.operations.steps import Procedure, Step, run
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.results import Placement, TierStatus
 from tiercluster.tiermap import Event, Member, decode_event
 from tiercluster.values.keys import Key
 

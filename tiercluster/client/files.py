@@ -11,8 +11,8 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Self
 
-from tiercluster.calls.files import Reading, Writing
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures.files import Reading, Writing
 
 # A client's function that runs a procedure. For an `AsyncClient`, it returns a coroutine.
 Run = Callable[[Procedure[Any]], Any]

@@ -14,12 +14,6 @@ from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypedDict, Unpack, cast
 
-from tiercluster.calls.api import Api
-from tiercluster.calls.failures import Swallowed
-from tiercluster.calls.local_secret import LocalSecret
-from tiercluster.calls.lookups import LookupCounts
-from tiercluster.calls.public_names import shown_as
-from tiercluster.calls.results import Stats
 from tiercluster.common.credentials import credentials_or_default
 from tiercluster.common.units import Duration
 from tiercluster.errors import NeedsCluster
@@ -44,6 +38,12 @@ from tiercluster.operations.options import (
     make_options,
 )
 from tiercluster.operations.steps import Procedure, Resume
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.failures import Swallowed
+from tiercluster.procedures.local_secret import LocalSecret
+from tiercluster.procedures.lookups import LookupCounts
+from tiercluster.procedures.public_names import shown_as
+from tiercluster.procedures.results import Stats
 from tiercluster.values.keys import Space, encode_namespace
 from tiercluster.values.serialization import TTL, ValueCodec
 from tiercluster.values.serializers import Serializer, SerializerName

@@ -31,7 +31,6 @@ from joblib import hashing, memory
 from joblib._store_backends import CacheWarning, StoreBackendBase
 
 from tiercluster import Client
-from tiercluster.calls.api import Api
 from tiercluster.client.setup import api_of, runner_of, with_codec
 from tiercluster.common.clock import monotonic
 from tiercluster.common.units import Duration
@@ -41,6 +40,7 @@ from tiercluster.memoize.calls.outcomes import Outcome, Status
 from tiercluster.memoize.calls.single_flight import LockState, load_missing, single_flight_lock
 from tiercluster.memoize.reach.reach import fingerprint
 from tiercluster.operations.steps import Just, Procedure
+from tiercluster.procedures.api import Api
 from tiercluster.values import digests
 
 from .settings import Location, client_for_bytes, is_directory, without

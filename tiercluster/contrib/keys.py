@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 from hashlib import sha256
 
-from tiercluster.calls.api import Api
-from tiercluster.calls.scans import delete_selected
 from tiercluster.operations.globs import compile_glob, escape_glob
 from tiercluster.operations.selectors import Selection
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.scans import delete_selected
 from tiercluster.values.keys import encode_text
 from tiercluster.values.limits import MAX_KEY_BYTES
 

@@ -18,10 +18,10 @@ from langchain_core.messages import AIMessage, AIMessageChunk, ChatMessage, Chat
 from langchain_core.outputs import ChatGeneration, ChatGenerationChunk, Generation, GenerationChunk
 
 from tiercluster import Client
-from tiercluster.calls.api import Api
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize import switches
+from tiercluster.procedures.api import Api
 from tiercluster.values.allowed import require_type
 from tiercluster.values.serialization import DEFAULT, TTL, Default
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from tiercluster import Client
-from tiercluster.calls import scans
-from tiercluster.calls.api import Api
 from tiercluster.client.setup import api_of
 from tiercluster.operations.operations import GetOp, Mode
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures import scans
+from tiercluster.procedures.api import Api
 from tiercluster.values.envelopes import NO_METADATA, as_entry
 from tiercluster.values.result_keys import parse_default_key
 from tiercluster.values.sections import Buffer

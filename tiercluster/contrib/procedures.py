@@ -9,12 +9,12 @@ from collections.abc import Callable, Iterable
 from typing import Any, Concatenate, NamedTuple
 
 from tiercluster import AsyncClient, Client
-from tiercluster.calls.api import Api
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.calls.get_or_set import ValueLoader
 from tiercluster.operations.operations import GetOp, Mode
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures.api import Api
 from tiercluster.values.envelopes import NO_METADATA, Large, Metadata, checked_tags
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import TTL

@@ -8,12 +8,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tiercluster import Client, local
-from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.client.setup import api_of, with_codec
 from tiercluster.common.credentials import credentials_or_default
 from tiercluster.embedded.embedded_store import EmbeddedStore
 from tiercluster.errors import SerializationError
 from tiercluster.operations.options import arguments_of_url
+from tiercluster.procedures.local_secret import LocalSecret
 from tiercluster.values.signed import DirectorySecret, Secret, find_secret
 
 from .signing import AppendingCodec, SignedCodec

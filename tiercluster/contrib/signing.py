@@ -14,11 +14,11 @@ import pickle
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, cast
 
-from tiercluster.calls.failures import NotSigned
-from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.common.credentials import credentials_in
 from tiercluster.common.interrupts import raise_wrapped_interrupt
 from tiercluster.errors import SerializationError
+from tiercluster.procedures.failures import NotSigned
+from tiercluster.procedures.local_secret import LocalSecret
 from tiercluster.values import signed, signed_values
 from tiercluster.values.encodings import INT, RAW, Encoding
 from tiercluster.values.envelopes import Large, as_entry

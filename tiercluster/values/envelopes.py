@@ -9,8 +9,8 @@ The result of a cached function may also have a trace, the record of the inputs 
 
     ... | size of the value | value | trace
 
-The encoding of such an entry is `ENVELOPE`. Only the `calls` package opens envelopes. Other code
-cannot read them, and so cannot serve a value whose tags were invalidated.
+The encoding of such an entry is `ENVELOPE`. Only the package `procedures` opens envelopes. Other
+code cannot read them, and so cannot serve a value whose tags were invalidated.
 
 A value that does not fit one entry is `Large`, and is stored in files (`operations/parts.py`).
 """

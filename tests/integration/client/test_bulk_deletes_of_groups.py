@@ -12,7 +12,6 @@ import pytest
 import tiercluster
 from tests.harness.stores import StoreUnderTest, cluster_only
 from tiercluster import Client
-from tiercluster.calls import scans
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.cluster import scans as cluster_scans
 from tiercluster.cluster.protocol.messages import Scan
@@ -23,6 +22,7 @@ from tiercluster.embedded.database import Database
 from tiercluster.errors import Unavailable
 from tiercluster.operations.operations import DeleteOp
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures import scans
 from tiercluster.tiermap import THIS_RELEASE, Member, Release
 
 GROUPS = [f"f:{{{number:04}}}" for number in range(scans.MIN_BULK_GROUPS)]

@@ -18,8 +18,8 @@ from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tests.integration.both_clients import Blocking
 from tiercluster import AsyncClient, Client, errors
-from tiercluster.calls import breaker_state
 from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
+from tiercluster.procedures import breaker_state
 
 NOBODY = "127.0.0.1:1"
 LONG_S = 3600.0  # long enough to hang a test whose call waits for it

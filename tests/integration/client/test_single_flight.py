@@ -183,7 +183,7 @@ def test_a_lock_shorter_than_a_round_trip_is_refused(client: Any, lock: Any) -> 
 
 INTERRUPTED_AS_THE_LOCK_IS_GRANTED = """
 import contextlib, sys, tiercluster
-from tiercluster.calls.locks import CacheLock
+from tiercluster.procedures.locks import CacheLock
 
 def interrupted(hold, ttl_s, add=CacheLock._store_if_free):
     yield from add(hold, ttl_s)

@@ -121,7 +121,7 @@ def test_an_unwatched_miss_changes_nothing(tmp_path: Path) -> None:
 
 
 def test_the_page_lists_the_threads_of_the_client() -> None:
-    packages = "calls", "client", "cluster", "common", "embedded", "memoize", "store"
+    packages = "procedures", "client", "cluster", "common", "embedded", "memoize", "store"
     paths = [path for name in packages for path in (ROOT / "tiercluster" / name).rglob("*.py")]
     code = "".join(path.read_text("utf-8") for path in paths)
     assert set(re.findall(r'(?:OnDemand\(|Thread\(\s*.*name=)"(.+?)"', code)) == listed("Threads")

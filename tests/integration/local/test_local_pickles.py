@@ -19,9 +19,9 @@ from tests.harness.pickled_results import LOADED, SECRET, Box, Canary, Counted
 from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client, local
-from tiercluster.calls.local_secret import LocalSecret, secret_path
 from tiercluster.errors import SerializationError
 from tiercluster.operations.local_directory import LocalDirectory
+from tiercluster.procedures.local_secret import LocalSecret, secret_path
 
 Patch = pytest.MonkeyPatch
 SCRIPT = """

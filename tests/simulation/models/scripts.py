@@ -9,10 +9,10 @@ from itertools import count
 from typing import Any
 
 from tests.simulation.checkers.promises import Call
-from tiercluster.calls.failures import Swallowed
 from tiercluster.cluster.large import transfer
 from tiercluster.errors import TierclusterError
 from tiercluster.operations.steps import CpuWork, FileWork, Pause, Procedure
+from tiercluster.procedures.failures import Swallowed
 
 from .channel_model import Thread, run_job, run_thread
 from .client_model import SimClient

@@ -8,7 +8,6 @@ from xxhash import xxh3_128_digest
 
 from tests.simulation.checkers.part_checkers import COPIED, FITS, LEFT
 from tests.simulation.worlds.large_users import KEPT, STALE, WHOLE
-from tiercluster.calls.api import Api
 from tiercluster.cluster.large.download import Download
 from tiercluster.cluster.large.transfer import Transfer
 from tiercluster.cluster.large.upload import Upload
@@ -19,6 +18,7 @@ from tiercluster.node.store.parts.files import PartFiles
 from tiercluster.node.store.parts.replicator import Replicator
 from tiercluster.node.store.parts.room import Room
 from tiercluster.operations.parts import lease_key
+from tiercluster.procedures.api import Api
 
 from .planting import Bug, all_of, only, set_to, wrapped
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from tests.simulation.worlds.absences import BACK_S, bring_back, take_away
 from tests.simulation.worlds.workload import Operators
-from tiercluster.calls.scans import delete_prefix
 from tiercluster.errors import TierclusterError
 from tiercluster.node.store import losses
+from tiercluster.procedures.scans import delete_prefix
 from tiercluster.tiermap import LOST
 
 from .staged_cluster import SMALL, Cluster

@@ -16,12 +16,12 @@ from tests.simulation.models.node_model import SimNode
 from tests.simulation.models.scripts import Scripts, Traced
 from tests.simulation.worlds.plan import CHANNELS, crashes_plan, plan_of
 from tests.simulation.worlds.world import ClusterWorld, small_ring
-from tiercluster.calls.api import Api
 from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.errors import TierclusterError
 from tiercluster.node.peers.replication import backfill
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures.api import Api
 from tiercluster.tiermap import Tier
 from tiercluster.values.keys import Space
 

@@ -18,12 +18,12 @@ from tests.simulation.models.scripts import CALL_S, Scripts, Traced
 from tests.simulation.worlds.plan import Plan, large_plan, plan_of
 from tests.simulation.worlds.workload import Operators
 from tests.simulation.worlds.world import ClusterWorld, small_ring
-from tiercluster.calls.api import Api
 from tiercluster.cluster.protocol.node_status import decode_status
 from tiercluster.node.monitoring.health.findings import awaited
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures.api import Api
 from tiercluster.tiermap import TIERS, AdminState, Member, NodeState, Tier, TierMap
 from tiercluster.values.keys import Space
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.calls import scans
 from tiercluster.errors import TierclusterError, Unavailable
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.catalog.clearing import clear_results
 from tiercluster.memoize.catalog.pruning import Pruning
 from tiercluster.node.store.ledger.suspended import MAX_PREFIXES
 from tiercluster.operations.selectors import EVERYTHING
+from tiercluster.procedures import scans
 
 from .staged_absences import MEMORY_BYTES, come_back, judge, leave
 from .staged_cluster import SMALL, Cluster, Make

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from tests.simulation.models.cold_model import Disk
-from tiercluster.calls.api import Api
-from tiercluster.calls.scans import delete_prefix
 from tiercluster.errors import TierclusterError
 from tiercluster.node.failover.disk_activity import LAST_COPY_FACTOR, MAX_SILENCE_S
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.scans import delete_prefix
 from tiercluster.tiermap import Health, Tier
 
 from .staged_absences import judge

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from tiercluster.calls import api, circuit_breaker, locks
 from tiercluster.cluster.large import transfer
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls import (
@@ -24,6 +23,7 @@ from tiercluster.memoize.catalog.entry_keys import CatalogKeys
 from tiercluster.node.failover.disk_activity import LAST_COPY_FACTOR, MAX_SILENCE_S
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.operations.steps import Compute, Procedure
+from tiercluster.procedures import api, circuit_breaker, locks
 
 from .staged_absences import judge
 from .staged_cluster import LARGE, SMALL, Cluster, Make, restart_without_disks

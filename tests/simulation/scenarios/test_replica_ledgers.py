@@ -16,7 +16,6 @@ from tests.simulation.checkers import internals
 from tests.simulation.models import cold_model
 from tests.simulation.models.scripts import Scripts
 from tests.simulation.worlds.absences import BACK_S
-from tiercluster.calls import api, circuit_breaker, locks
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls import (
     cached_calls,
@@ -28,6 +27,7 @@ from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.node.peers.replication import sender
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.operations.steps import Compute, Procedure
+from tiercluster.procedures import api, circuit_breaker, locks
 
 from .staged_absences import MEMORY_BYTES, RESUMED_S, change, judge, leave, stock
 from .staged_cluster import LARGE, SMALL, Cluster, Make

@@ -16,8 +16,6 @@ import pytest
 
 from tests.simulation.models.node_model import SimNode
 from tests.simulation.models.scripts import Scripts, Traced
-from tiercluster.calls import api, circuit_breaker, locks
-from tiercluster.calls.api import Api
 from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls import (
@@ -29,6 +27,8 @@ from tiercluster.memoize.calls import (
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.memoize.calls.single_flight import SINGLE_FLIGHT_LOCK_S, lock_name
 from tiercluster.operations.steps import Compute, Pause, Procedure
+from tiercluster.procedures import api, circuit_breaker, locks
+from tiercluster.procedures.api import Api
 from tiercluster.tiermap import Tier
 
 from .staged_absences import operators_of

@@ -9,10 +9,10 @@ import pytest
 
 from tests.simulation.worlds.directories import copy_of_disk
 from tests.simulation.worlds.partitions import around
-from tiercluster.calls.scans import delete_group
 from tiercluster.errors import TierclusterError
 from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
+from tiercluster.procedures.scans import delete_group
 
 from .staged_absences import (
     MEMORY_BYTES,

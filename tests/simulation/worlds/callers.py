@@ -22,8 +22,6 @@ from tests.simulation.checkers.promises import UNKNOWN_S, Violation
 from tests.simulation.models.loop import Loop
 from tests.simulation.models.node_model import WALL
 from tests.simulation.models.scripts import CALL_S, Scripts, Traced
-from tiercluster.calls import circuit_breaker, locks, scans, unconfirmed
-from tiercluster.calls.api import Api
 from tiercluster.cluster.cluster_store import PERSIST_FROM_S
 from tiercluster.common.stopwatch import Stopwatch
 from tiercluster.errors import TierclusterError
@@ -42,6 +40,8 @@ from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.memoize.catalog import catalog, hits
 from tiercluster.operations.operations import StoreOp
 from tiercluster.operations.steps import Compute, Pause, Procedure, intercepted
+from tiercluster.procedures import circuit_breaker, locks, scans, unconfirmed
+from tiercluster.procedures.api import Api
 from tiercluster.values.encodings import PERSISTENT
 from tiercluster.values.keys import Space
 

@@ -15,11 +15,11 @@ from tests.simulation.checkers.promises import Violation
 from tests.simulation.models.client_model import SimClient
 from tests.simulation.models.network import Network
 from tests.simulation.models.scripts import CALL_S, Scripts, Traced
-from tiercluster.calls.api import Api
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls import claims
 from tiercluster.operations.operations import Attachment, DeleteOp
 from tiercluster.operations.steps import Pause, Procedure
+from tiercluster.procedures.api import Api
 from tiercluster.values.encodings import INT, PERSISTENT
 from tiercluster.values.keys import Space
 

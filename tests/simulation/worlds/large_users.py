@@ -24,8 +24,6 @@ from tests.simulation.models.loop import Loop
 from tests.simulation.models.network import Network
 from tests.simulation.models.node_model import SimNode
 from tests.simulation.models.scripts import CALL_S, Scripts, Traced
-from tiercluster.calls import api, files, scans
-from tiercluster.calls import tags as tag_calls
 from tiercluster.cluster import cluster_store
 from tiercluster.cluster.large import context, download, transfer, upload
 from tiercluster.cluster.protocol.messages import MovePart
@@ -36,6 +34,8 @@ from tiercluster.node.store.parts import files as part_files
 from tiercluster.operations.operations import StoreOp
 from tiercluster.operations.parts import Part, read_part
 from tiercluster.operations.steps import Pause, Procedure
+from tiercluster.procedures import api, files, scans
+from tiercluster.procedures import tags as tag_calls
 from tiercluster.values.envelopes import is_manifest
 from tiercluster.values.keys import Space
 

@@ -28,9 +28,9 @@ from tests.simulation.checkers.ranks import MAX_READS, Ranks
 from tests.simulation.models.client_model import SimClient
 from tests.simulation.models.network import Network
 from tests.simulation.models.scripts import CALL_S, Scripts, Traced
-from tiercluster.calls.api import Api
 from tiercluster.errors import TierclusterError
 from tiercluster.operations.steps import Pause, Procedure
+from tiercluster.procedures.api import Api
 from tiercluster.values.keys import Space
 
 from .large_users import STALE, WHOLE

@@ -8,12 +8,12 @@ from typing import Any
 from tests.harness.options import cluster_options
 from tests.simulation.checkers.invariants import Call, Checkers
 from tests.simulation.models.client_model import SimClient
-from tiercluster.calls.api import Api
-from tiercluster.calls.failures import Swallowed
-from tiercluster.calls.scans import KeyScan, delete_pattern, delete_prefix
 from tiercluster.errors import TierclusterError
 from tiercluster.operations.operations import Operation
 from tiercluster.operations.steps import Procedure, Step
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.failures import Swallowed
+from tiercluster.procedures.scans import KeyScan, delete_pattern, delete_prefix
 from tiercluster.values.keys import Space
 
 STEP_S = 1.0  # for each request, as for any call

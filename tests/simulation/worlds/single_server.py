@@ -20,11 +20,11 @@ from tests.simulation.checkers.misses import LOST
 from tests.simulation.checkers.promises import UNKNOWN_S, Violation
 from tests.simulation.models.scripts import CALL_S, Scripts, Traced
 from tiercluster import tiermap
-from tiercluster.calls.api import Api
 from tiercluster.errors import TierclusterError
 from tiercluster.node.store import losses
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures.api import Api
 from tiercluster.values.keys import Space
 
 from .callers import Callers

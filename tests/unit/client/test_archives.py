@@ -20,7 +20,6 @@ from tests.harness.pickled_results import LOADED, SECRET, Box, Canary
 from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, Imported, export_archive, import_archive
-from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.client.archives import container, exports, imports
 from tiercluster.client.archives.container import Batch, Entry, Note, Retention
 from tiercluster.client.setup import api_of, runner_of
@@ -31,6 +30,7 @@ from tiercluster.errors import ArchiveError, TierclusterError, UnknownRef
 from tiercluster.memoize.calls.claims import MAX_ATTACHED_BYTES
 from tiercluster.node.settings import TierSettings
 from tiercluster.operations.local_directory import LocalDirectory
+from tiercluster.procedures.local_secret import LocalSecret
 from tiercluster.values.encodings import COMPRESSED, MANIFEST, RAW, SIGNED, cost_flags
 from tiercluster.values.limits import MAX_VALUE_BYTES
 

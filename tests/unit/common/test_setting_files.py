@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tiercluster.calls.local_secret import read_or_create
 from tiercluster.common.setting_text import MAX_SECRET_BYTES, read_secret_file
 from tiercluster.memoize.code.projects import home_at, possible_homes
 from tiercluster.node.workers.etcd_gateway import load_secrets
+from tiercluster.procedures.local_secret import read_or_create
 from tiercluster.values.signed import VARIABLE, find_secret
 
 SECRET = "sésame, ouvre-toi vite"

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from tiercluster.calls.failures import NotSigned
 from tiercluster.contrib.signing import AppendingCodec, SignedCodec
 from tiercluster.errors import SerializationError
+from tiercluster.procedures.failures import NotSigned
 from tiercluster.values import signed
 from tiercluster.values.encodings import RAW, Encoding
 from tiercluster.values.pieces import joined

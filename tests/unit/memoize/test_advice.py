@@ -31,7 +31,7 @@ pytestmark = pytest.mark.usefixtures("lenient")
 Log = pytest.LogCaptureFixture
 Patch = pytest.MonkeyPatch
 OPTION = re.compile(r"\b(\w+)=(?!=)|(constant)\(\)|(__cache_key__)")
-QUIET = "tiercluster.calls.failures.QUIET_S"  # in which a client does not repeat a warning
+QUIET = "tiercluster.procedures.failures.QUIET_S"  # in which a client does not repeat a warning
 PROGRAM = """
     import os, pathlib, threading, time, tiercluster
     from caches import RUNS, cache

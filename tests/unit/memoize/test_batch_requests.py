@@ -10,8 +10,8 @@ import pytest
 
 import tiercluster
 from tiercluster import Client
-from tiercluster.calls import scans
 from tiercluster.memoize.keys.trust import Trust
+from tiercluster.procedures import scans
 
 ITEMS = list(range(2 * scans.MIN_BULK_GROUPS))
 FACTOR = [2]

@@ -14,7 +14,6 @@ import pytest
 
 from tests.harness.memory_node import Going, Memory
 from tests.harness.seeds import seeds
-from tiercluster.calls.error_policy import ErrorPolicy
 from tiercluster.cluster.protocol.messages import Store
 from tiercluster.cluster.session.operations import build_request
 from tiercluster.errors import Unavailable
@@ -26,6 +25,7 @@ from tiercluster.operations.operations import GetOp, OnceStoreOp, StoreOp
 from tiercluster.operations.options import OnError
 from tiercluster.operations.selectors import selects
 from tiercluster.operations.steps import Compute
+from tiercluster.procedures.error_policy import ErrorPolicy
 from tiercluster.values.encodings import COST, COSTLY_S, ENCODING, ENVELOPE
 from tiercluster.values.keys import Space, encode_key
 from tiercluster.values.limits import CLAIM_S

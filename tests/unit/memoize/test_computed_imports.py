@@ -896,7 +896,7 @@ def test_a_variable_without_a_hash_in_a_plugin_keeps_the_result_from_being_store
     project: Project, caplog: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The tests share a client, which may just have logged an error for another `app.f`.
-    monkeypatch.setattr("tiercluster.calls.failures.QUIET_S", 0)
+    monkeypatch.setattr("tiercluster.procedures.failures.QUIET_S", 0)
     files = {
         "plugin.py": """
             import base

@@ -32,7 +32,7 @@ def rare() -> int:
 
 @pytest.fixture(autouse=True)
 def _short_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tiercluster.calls.scans.PAGE_KEYS", 3)
+    monkeypatch.setattr("tiercluster.procedures.scans.PAGE_KEYS", 3)
     monkeypatch.setattr(listings, "MAX_BUFFERED_KEYS", 4)
     monkeypatch.setattr(catalog_entries, "BATCH_SIZE", 3)
 

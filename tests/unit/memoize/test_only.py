@@ -103,7 +103,7 @@ def test_no_kind_of_call_runs(cache: Client, decorator: str) -> None:
 
 @pytest.mark.parametrize("decorator", ["cached", "batched"])
 @pytest.mark.parametrize(
-    "place", ["client.functions.home_of", "calls.error_policy.ErrorPolicy.or_recompute"]
+    "place", ["client.functions.home_of", "procedures.error_policy.ErrorPolicy.or_recompute"]
 )
 def test_a_bug_runs_nothing(cache: Client, decorator: str, place: str) -> None:
     with patch(f"tiercluster.{place}", side_effect=KeyError):
@@ -118,7 +118,7 @@ def test_an_outage_runs_nothing(on_error: Any) -> None:
 
 
 def test_a_miss_takes_no_lock(cache: Client) -> None:
-    with patch("tiercluster.calls.locks.CacheLock.acquire", paid):
+    with patch("tiercluster.procedures.locks.CacheLock.acquire", paid):
         assert_refused("never computed", cache.cached(lock=True)(paid))
 
 

@@ -10,11 +10,6 @@ import pytest
 
 from tests.harness.memory_cluster import MemoryCluster, joined
 from tests.harness.memory_node import Going, Memory, Takes, calls
-from tiercluster.calls import circuit_breaker
-from tiercluster.calls.api import Api
-from tiercluster.calls.circuit_breaker import STORE_TRIES, CircuitBreaker
-from tiercluster.calls.failures import Swallowed
-from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.memoize.calls.get_or_set import get_or_set
@@ -30,6 +25,11 @@ from tiercluster.operations.operations import (
     TouchOp,
 )
 from tiercluster.operations.steps import Compute, Pause, Procedure
+from tiercluster.procedures import circuit_breaker
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.circuit_breaker import STORE_TRIES, CircuitBreaker
+from tiercluster.procedures.failures import Swallowed
+from tiercluster.procedures.unconfirmed import Unconfirmed
 from tiercluster.values.encodings import COSTLY_S
 
 KINDS = (GetOp, ShortGetOp, PeekOp, StoreOp, OnceStoreOp, FillOp, DeleteOp, TouchOp)

@@ -18,7 +18,6 @@ from tests.harness.program_parts import HEAD, LIBRARY_PARTS, PARTS, filled
 from tests.harness.projects import Project, fill
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client, local
-from tiercluster.calls import unconfirmed
 from tiercluster.cluster.cluster_store import ClusterStore
 from tiercluster.cluster.protocol.messages import Kind
 from tiercluster.common.recent import Recent
@@ -26,6 +25,7 @@ from tiercluster.errors import NotRemembered, Unavailable
 from tiercluster.memoize.code import origins
 from tiercluster.memoize.reach.reach import reach_of
 from tiercluster.memoize.reach.tracking import Tracking
+from tiercluster.procedures import unconfirmed
 
 Log = pytest.LogCaptureFixture
 FRAMEWORKS = {

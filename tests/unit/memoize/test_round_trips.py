@@ -10,7 +10,6 @@ import pytest
 
 from tests.harness.memory_cluster import MemoryCluster, failed, joined
 from tests.harness.memory_node import Going, Memory
-from tiercluster.calls import scans
 from tiercluster.cluster.protocol.messages import (
     MISS,
     Get,
@@ -27,6 +26,7 @@ from tiercluster.memoize.calls import claims
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.operations.key_slots import tag_in_slot
 from tiercluster.operations.operations import Attachment, GetOp, Operation, Path
+from tiercluster.procedures import scans
 from tiercluster.values.encodings import RAW, RAW_FLAGS
 
 KEY, RECORD = b"\0{k}", b"\0{k}record"

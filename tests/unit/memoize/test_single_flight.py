@@ -9,9 +9,6 @@ from typing import Any
 import pytest
 
 from tests.harness.memory_node import Memory, Outcome, Takes, calls
-from tiercluster.calls import locks
-from tiercluster.calls.api import Api
-from tiercluster.calls.locks import MAX_HOLD_S, MAX_SLACK_S, RENEW_S
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.memoize.calls.single_flight import (
@@ -20,6 +17,9 @@ from tiercluster.memoize.calls.single_flight import (
 )
 from tiercluster.operations.operations import DeleteOp, FillOp, GetOp, OnceStoreOp
 from tiercluster.operations.steps import Compute, Pause, Procedure
+from tiercluster.procedures import locks
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.locks import MAX_HOLD_S, MAX_SLACK_S, RENEW_S
 
 
 def test_nothing_is_computed_under_a_lock_that_expired_before_its_grant_came(

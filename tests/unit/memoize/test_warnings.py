@@ -13,11 +13,11 @@ import pytest
 import tiercluster
 from tests.harness.pages import DOCS
 from tests.harness.projects import Project
-from tiercluster.calls.error_policy import NOT_CACHED
-from tiercluster.calls.failures import Swallowed
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.calls import batches, cached_calls, call_loader
 from tiercluster.memoize.caveats import Caveat, Caveats
+from tiercluster.procedures.error_policy import NOT_CACHED
+from tiercluster.procedures.failures import Swallowed
 from tiercluster.values.encodings import COSTLY_S
 
 Patch = pytest.MonkeyPatch

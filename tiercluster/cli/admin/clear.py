@@ -9,7 +9,6 @@ import click
 from click.core import ParameterSource
 
 from tiercluster import Client
-from tiercluster.calls import scans
 from tiercluster.cli.clients import open_client
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import invocation_of
@@ -23,6 +22,7 @@ from tiercluster.memoize.catalog.entries import api_for
 from tiercluster.memoize.catalog.listings import ListedFunction
 from tiercluster.memoize.catalog.reports import escape_unprintable
 from tiercluster.operations.selectors import EVERYTHING
+from tiercluster.procedures import scans
 from tiercluster.values.labels import DEFAULT
 
 from .functions import create_listing, select_by_name

@@ -7,7 +7,6 @@ from typing import Any, cast
 
 import click
 
-from tiercluster.calls.api import Description
 from tiercluster.cli.clients import open_client
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import deadline_flag, json_flag, namespace_flag, reach_cluster
@@ -19,6 +18,7 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.units import short_size
 from tiercluster.node.store.slot_states import BackfillState, IndexState, ValidationState
 from tiercluster.operations.key_slots import slot_of
+from tiercluster.procedures.api import Description
 from tiercluster.tiermap import TIERS
 
 SLOT_STATUS_TIMEOUT_S = 1.0  # for each node, so that a dead one does not hold up the command

@@ -18,7 +18,6 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from tiercluster import Client
-from tiercluster.calls import scans
 from tiercluster.cli.exit_codes import Code, Stop
 from tiercluster.client.functions import AsyncCachedFunction, CachedFunction
 from tiercluster.client.runners import Runner
@@ -32,6 +31,7 @@ from tiercluster.memoize.catalog.reports import without_hash
 from tiercluster.memoize.catalog.revisions import read_history_and_kept
 from tiercluster.memoize.keys.function_keys import prefix_in_script
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures import scans
 from tiercluster.values.classes import SCRIPTS
 
 _DECORATOR_NAMES = (b"cached", b"batched")

@@ -20,7 +20,6 @@ from pathlib import Path
 import click
 import zmq
 
-from tiercluster.calls.local_secret import read_or_create
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.options import Location, file_name, json_flag
 from tiercluster.cli.rendering import print_json
@@ -54,6 +53,7 @@ from tiercluster.node.access.security import (
     public_key_text,
     rights_in,
 )
+from tiercluster.procedures.local_secret import read_or_create
 from tiercluster.values.signed import find_secret
 
 from .key_exports import export_keys, is_export_of

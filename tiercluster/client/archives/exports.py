@@ -16,8 +16,6 @@ from itertools import chain
 from math import inf
 from typing import NamedTuple
 
-from tiercluster.calls import scans
-from tiercluster.calls.api import READ_TRIES, Api
 from tiercluster.client.client import Client, RunProcedure
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.errors import SerializationError, UnknownRef
@@ -32,6 +30,8 @@ from tiercluster.operations.interface import Download, PartGone
 from tiercluster.operations.operations import Use
 from tiercluster.operations.parts import PART_PIECES, Manifest, bytes_of, read_manifest
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures import scans
+from tiercluster.procedures.api import READ_TRIES, Api
 from tiercluster.values.encodings import COMPRESSED, COST_SHIFT, COSTS_S, MANIFEST, SIGNED
 from tiercluster.values.envelopes import Envelope
 from tiercluster.values.keys import Key, decode_text, encode_key, encode_namespace

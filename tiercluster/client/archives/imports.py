@@ -24,9 +24,6 @@ from functools import cached_property, partial
 from math import inf
 from typing import Final, NamedTuple
 
-from tiercluster.calls.api import Api
-from tiercluster.calls.failures import NO_ROOM
-from tiercluster.calls.local_secret import existing_keys
 from tiercluster.client.client import Client, RunProcedure
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.common.credentials import credentials_in
@@ -56,6 +53,9 @@ from tiercluster.operations.interface import NotKept, PartGone
 from tiercluster.operations.operations import UNSTORED, Attachment, Mode, OnceStoreOp
 from tiercluster.operations.parts import PIECE_BYTES, read_manifest
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.failures import NO_ROOM
+from tiercluster.procedures.local_secret import existing_keys
 from tiercluster.values import signed, signed_values
 from tiercluster.values.encodings import COMPRESSED, ENVELOPE, MANIFEST, RAW, SIGNED, Encoding
 from tiercluster.values.envelopes import Large, Metadata, as_entry, in_envelope, is_manifest

@@ -25,8 +25,6 @@ from math import ceil, inf
 from types import FunctionType
 from typing import Any, Final, NamedTuple, TypeGuard, cast
 
-from tiercluster.calls import scans
-from tiercluster.calls.api import Api
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize import switches
@@ -48,6 +46,8 @@ from tiercluster.memoize.keys.default_keys import DefaultKeys
 from tiercluster.memoize.keys.errors import NoKey
 from tiercluster.operations.operations import PeekOp
 from tiercluster.operations.steps import Compute, FileWork, Just, Procedure
+from tiercluster.procedures import scans
+from tiercluster.procedures.api import Api
 from tiercluster.values.envelopes import Metadata
 from tiercluster.values.keys import Key
 from tiercluster.values.result_keys import variant_keys

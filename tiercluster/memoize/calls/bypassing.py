@@ -10,7 +10,6 @@ from contextlib import suppress
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
-from tiercluster.calls.api import Api
 from tiercluster.common.clock import monotonic
 from tiercluster.common.recent import Recent
 from tiercluster.common.stopwatch import Stopwatch
@@ -26,6 +25,7 @@ from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.default_keys import CODE, FILES, DefaultKeys
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.operations.steps import Procedure, with_one_timeout
+from tiercluster.procedures.api import Api
 from tiercluster.values.keys import Key
 
 from .payoff import SLOW_CHECK_S, CallTimes, Payoff, RunTime, State

@@ -24,7 +24,6 @@ from functools import partial
 from itertools import compress
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Self
 
-from tiercluster.calls.api import Api, Fetch
 from tiercluster.common.clock import monotonic
 from tiercluster.common.loading import lazy_property
 from tiercluster.common.units import Duration
@@ -68,6 +67,7 @@ from tiercluster.memoize.reach.imports import is_loaded
 from tiercluster.memoize.reach.tracking import Tracking
 from tiercluster.operations.operations import DeleteOp
 from tiercluster.operations.steps import Compute, Just, Procedure, intercepted
+from tiercluster.procedures.api import Api, Fetch
 from tiercluster.values.classes import current_scope
 from tiercluster.values.envelopes import Metadata, checked_persist
 from tiercluster.values.keys import Key
@@ -821,7 +821,7 @@ class CachedCalls:
         self, key_prefix: str, except_key: Key = "", *, invalidate_callers: bool = False
     ) -> Procedure[bool]:
         """Delete the results of all code versions for the given `Call.group_prefix`."""
-        from tiercluster.calls import scans  # noqa: PLC0415
+        from tiercluster.procedures import scans  # noqa: PLC0415
 
         delete = scans.delete_group(self._api, key_prefix, except_key)
         if invalidate_callers:
@@ -888,7 +888,7 @@ class CachedCalls:
 
     def _clear_results(self) -> Procedure[int]:
         """Invalidate the function's results for all arguments, and no other keys."""
-        from tiercluster.calls import scans  # noqa: PLC0415
+        from tiercluster.procedures import scans  # noqa: PLC0415
 
         # A key function can return any key, so all its results carry a tag for this purpose.
         if self._keys.own_tag is not None:

@@ -36,8 +36,6 @@ from enum import Enum, auto
 from itertools import accumulate
 from typing import Final, NamedTuple
 
-from tiercluster.calls.api import Api
-from tiercluster.calls.failures import no_room_error
 from tiercluster.common.chance import chance
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
@@ -53,6 +51,8 @@ from tiercluster.operations.operations import (
     PeekOp,
 )
 from tiercluster.operations.steps import Procedure, Suspend, with_deadline, with_one_timeout
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.failures import no_room_error
 from tiercluster.values.encodings import ENVELOPE
 from tiercluster.values.envelopes import Large, Metadata, encode_claim, is_claim, is_manifest
 from tiercluster.values.keys import Key

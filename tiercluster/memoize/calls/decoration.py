@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from tiercluster.calls.api import Api
 from tiercluster.memoize.catalog.hits import Hits
 from tiercluster.memoize.caveats import Caveat
 
 # These two note the state of the process, and must do so before the program goes on to change it.
 from tiercluster.memoize.inputs import seeds, targets  # noqa: F401
 from tiercluster.memoize.keys.arguments import is_generator
+from tiercluster.procedures.api import Api
 
 from .cached_calls import CachedCalls, Caching, UncachedCalls
 

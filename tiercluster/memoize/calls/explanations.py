@@ -9,8 +9,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
 
-from tiercluster.calls import scans
-from tiercluster.calls.api import Api
 from tiercluster.common.recent import Recent
 from tiercluster.common.units import short_time
 from tiercluster.errors import SerializationError
@@ -40,6 +38,8 @@ from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.operations.operations import GetOp
 from tiercluster.operations.parts import read_manifest
 from tiercluster.operations.steps import FileWork, Procedure
+from tiercluster.procedures import scans
+from tiercluster.procedures.api import Api
 from tiercluster.values.encodings import MANIFEST, RAW, SIGNED
 from tiercluster.values.envelopes import Envelope, Metadata, in_envelope, unseal
 from tiercluster.values.keys import Key, encode_key

@@ -22,8 +22,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property, lru_cache
 
-from tiercluster.calls import scans
-from tiercluster.calls.api import Api
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.catalog.catalog import LAST_USE_TTL_S, MAX_WRITE_S, Catalog
@@ -36,6 +34,8 @@ from tiercluster.operations.operations import DeleteOp, Mode, OnceStoreOp, Store
 from tiercluster.operations.selectors import Selection
 from tiercluster.operations.steps import Procedure, with_deadline
 from tiercluster.platforms.machines import host_name
+from tiercluster.procedures import scans
+from tiercluster.procedures.api import Api
 from tiercluster.values.encodings import COST, PERSISTENT, RAW
 from tiercluster.values.envelopes import TOKEN_BYTES
 

@@ -10,13 +10,13 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any
 
-from tiercluster.calls.api import Api
-from tiercluster.calls.error_policy import NOT_CACHED
 from tiercluster.common.clock import monotonic
 from tiercluster.common.units import Duration
 from tiercluster.errors import CannotWrite, SerializationError
 from tiercluster.memoize import switches
 from tiercluster.operations.steps import Just, Procedure
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.error_policy import NOT_CACHED
 from tiercluster.values.envelopes import Metadata, checked_persist, checked_tags
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import TTL, Default

@@ -18,7 +18,6 @@ from functools import cache, partial
 from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from tiercluster.calls.api import Api
 from tiercluster.common.clock import monotonic
 from tiercluster.common.recent import Recent
 from tiercluster.common.threads import fork_lock
@@ -55,6 +54,7 @@ from tiercluster.memoize.keys.revision_keys import Description, RevisionKeys
 from tiercluster.memoize.keys.trust import Trust
 from tiercluster.operations.options import arguments_of_environment
 from tiercluster.operations.steps import Procedure, with_deadline, with_one_timeout
+from tiercluster.procedures.api import Api
 from tiercluster.values.keys import decode_text
 
 if TYPE_CHECKING:

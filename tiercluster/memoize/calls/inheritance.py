@@ -23,7 +23,6 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary
 
-from tiercluster.calls.api import Api
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock
 from tiercluster.errors import TierclusterError
@@ -32,6 +31,7 @@ from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs.active_watches import innermost_watch, record_cached_call
 from tiercluster.operations.operations import GetOp
 from tiercluster.operations.steps import Just, Procedure, with_one_timeout
+from tiercluster.procedures.api import Api
 from tiercluster.values.envelopes import MAX_TAGS, Envelope, Metadata, Tokens, tag_ids
 from tiercluster.values.keys import Key, fallback_tag_id
 

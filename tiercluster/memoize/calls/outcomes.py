@@ -6,11 +6,11 @@ from enum import Enum, auto
 from math import inf
 from typing import Any, NamedTuple
 
-from tiercluster.calls.api import Api, Fetch
 from tiercluster.operations.operations import GetOp
 from tiercluster.operations.steps import (
     Procedure,
 )
+from tiercluster.procedures.api import Api, Fetch
 
 EXCLUDED = "its result was excluded by unless= or cache_none="  # a reason of an `Outcome`
 

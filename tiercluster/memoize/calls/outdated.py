@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from tiercluster.calls import scans
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.catalog.entries import code_version_in
@@ -23,6 +22,7 @@ from tiercluster.memoize.reach.uses import static_attribute
 from tiercluster.memoize.reach.variables import MISSING
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures import scans
 from tiercluster.values.classes import SCRIPT
 
 from .history import FunctionHistory

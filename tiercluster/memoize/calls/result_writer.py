@@ -9,11 +9,11 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from tiercluster.calls.api import Api
-from tiercluster.calls.circuit_breaker import DeferredResult
 from tiercluster.common.clock import monotonic
 from tiercluster.memoize.catalog.records import Record
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.circuit_breaker import DeferredResult
 from tiercluster.values.encodings import COSTLY_S, PERSISTENT
 from tiercluster.values.envelopes import Large, Metadata
 

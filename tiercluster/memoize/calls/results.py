@@ -17,9 +17,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
-from tiercluster.calls.api import Api
-from tiercluster.calls.circuit_breaker import OUTAGE_ERRORS
-from tiercluster.calls.error_policy import NOT_CACHED
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize import switches
 from tiercluster.memoize.caveats import RUNS_UNCACHED, Caveat
@@ -32,6 +29,9 @@ from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import draft_of
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.circuit_breaker import OUTAGE_ERRORS
+from tiercluster.procedures.error_policy import NOT_CACHED
 from tiercluster.values.encodings import COSTLY_S
 from tiercluster.values.envelopes import Large, Metadata, Tokens
 from tiercluster.values.result_keys import ResultKey

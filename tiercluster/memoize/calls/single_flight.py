@@ -2,8 +2,8 @@
 
 Without it, all callers that miss the same key at the same time would run the function (a cache
 stampede). By default, `get_or_set` and cached functions wait only for callers in their own process
-(`flights`). With ``lock``, they use an entry in the cache (`calls/locks.py`) instead, which works
-across processes and machines.
+(`flights`). With ``lock``, they use an entry in the cache (`procedures/locks.py`) instead, which
+works across processes and machines.
 
     miss --> ask for the lock --granted--> read again; compute, store, release the lock
                ^     |
@@ -30,8 +30,6 @@ from typing import Any, Protocol
 
 from xxhash import xxh3_128_digest
 
-from tiercluster.calls.api import Api
-from tiercluster.calls.locks import MAX_HOLD_S, CacheLock
 from tiercluster.common.clock import monotonic
 from tiercluster.common.units import Duration, duration_argument
 from tiercluster.errors import AccessDenied, DeadlineExceeded, TierclusterError, Unavailable
@@ -44,6 +42,8 @@ from tiercluster.operations.steps import (
     with_deadline,
     with_one_timeout,
 )
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.locks import MAX_HOLD_S, CacheLock
 from tiercluster.values.envelopes import Metadata, tag_ids
 from tiercluster.values.keys import Key
 

@@ -16,7 +16,6 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from tiercluster.calls.api import Api
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize.catalog.entries import ShortGetOp
 from tiercluster.memoize.catalog.stored import peek_results
@@ -26,6 +25,7 @@ from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.operations.operations import GetOp, PeekOp
 from tiercluster.operations.parts import read_manifest
 from tiercluster.operations.steps import Just, Procedure
+from tiercluster.procedures.api import Api
 from tiercluster.values.encodings import MANIFEST
 from tiercluster.values.envelopes import Envelope
 from tiercluster.values.keys import Key

@@ -27,9 +27,9 @@ from typing import Final, NamedTuple, Self
 
 from xxhash import xxh3_64_digest
 
-from tiercluster.calls.api import Api
 from tiercluster.errors import TierclusterError
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures.api import Api
 from tiercluster.values.keys import Key, encode_key
 
 _MAX_IDS_PER_DELETE: Final = 256

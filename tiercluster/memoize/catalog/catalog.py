@@ -16,9 +16,6 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final, NamedTuple
 
-from tiercluster.calls import scans
-from tiercluster.calls.api import Api
-from tiercluster.calls.scans import OnKeys, ignore_keys
 from tiercluster.common import codec
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
@@ -36,6 +33,9 @@ from tiercluster.operations.operations import (
 )
 from tiercluster.operations.record_subjects import LONG_RETENTION_S, SHORT_RETENTION_S
 from tiercluster.operations.steps import Procedure, with_deadline
+from tiercluster.procedures import scans
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.scans import OnKeys, ignore_keys
 from tiercluster.values.encodings import (
     COST,
     COSTLY_S,

@@ -5,14 +5,14 @@ from __future__ import annotations
 import re
 from collections.abc import Container, Sequence
 
-from tiercluster.calls import scans
-from tiercluster.calls.api import Api
-from tiercluster.calls.scans import OnKeys, ignore_keys
 from tiercluster.operations.operations import (
     DeleteOp,
 )
 from tiercluster.operations.selectors import KeyPattern
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures import scans
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.scans import OnKeys, ignore_keys
 from tiercluster.values.keys import (
     CATALOG,
     own_tag_of,

@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Final
 
-from tiercluster.calls.api import Api
-from tiercluster.calls.failures import Swallowed
 from tiercluster.common.codec import Size
 from tiercluster.operations.operations import (
     GetOp,
 )
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.failures import Swallowed
 from tiercluster.values.keys import (
     MAX_USER_NAMESPACE_BYTES,
     Space,

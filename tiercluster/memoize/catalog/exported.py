@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tiercluster.calls.api import Api
 from tiercluster.operations.operations import (
     Attachment,
 )
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures.api import Api
 
 from .catalog import extend_ttl, serialize_entry
 from .entries import catalog_keys_of, parse_record, read_entries

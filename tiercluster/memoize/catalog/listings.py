@@ -16,10 +16,10 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Final
 
-from tiercluster.calls import scans
-from tiercluster.calls.api import Api
-from tiercluster.calls.scans import OnKeys, ignore_keys
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures import scans
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.scans import OnKeys, ignore_keys
 from tiercluster.values.keys import CATALOG, decode_text, encode_text, scope_prefix
 from tiercluster.values.result_keys import ResultKey
 

@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from tiercluster.calls import scans
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures import scans
 from tiercluster.values.result_keys import ResultKey
 
 from .catalog import Catalog

@@ -12,11 +12,11 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
-from tiercluster.calls import scans
-from tiercluster.calls.api import Api
-from tiercluster.calls.scans import OnKeys, ignore_keys
 from tiercluster.operations.operations import DeleteOp
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures import scans
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.scans import OnKeys, ignore_keys
 from tiercluster.values.keys import CATALOG
 
 from .entries import api_for, code_version_in, parse_count, parse_synthetic_record, read_entries

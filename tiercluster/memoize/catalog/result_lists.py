@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import replace
 
-from tiercluster.calls import scans
-from tiercluster.calls.scans import OnKeys, ignore_keys
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures import scans
+from tiercluster.procedures.scans import OnKeys, ignore_keys
 from tiercluster.values.keys import (
     decode_text,
 )

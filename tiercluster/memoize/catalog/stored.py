@@ -10,7 +10,6 @@ from collections.abc import Container, Iterable, Sequence
 from itertools import compress
 from typing import NamedTuple
 
-from tiercluster.calls.api import Api
 from tiercluster.errors import SerializationError
 from tiercluster.operations.operations import (
     PeekOp,
@@ -18,6 +17,7 @@ from tiercluster.operations.operations import (
 )
 from tiercluster.operations.parts import Sizes, manifest_in, value_sizes
 from tiercluster.operations.steps import Procedure
+from tiercluster.procedures.api import Api
 from tiercluster.values.envelopes import TOKEN_BYTES, Tokens, is_claim, unseal
 from tiercluster.values.limits import MAX_COST_S
 

@@ -84,8 +84,8 @@ def _private_hash(*texts: str) -> bytes:
 def _private_key() -> bytes:
     """Return a key that, unlike the one for pickles, is never shared; empty if none can be kept."""
     # Imported late: most clients need nothing of a local cache.
-    from tiercluster.calls.local_secret import LocalSecret  # noqa: PLC0415
     from tiercluster.operations.local_directory import LocalDirectory, default_parent  # noqa: PLC0415
+    from tiercluster.procedures.local_secret import LocalSecret  # noqa: PLC0415
 
     with suppress(SerializationError):
         return LocalSecret(LocalDirectory(default_parent()), "private_key").keys()[0]

@@ -19,7 +19,6 @@ from functools import cached_property, partial
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
-from tiercluster.calls.api import Api
 from tiercluster.common.clock import cpu_time
 from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
@@ -42,6 +41,7 @@ from tiercluster.memoize.inputs.traces import (
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.operations.operations import PeekOp
 from tiercluster.operations.steps import FileWork, Procedure
+from tiercluster.procedures.api import Api
 from tiercluster.values.classes import current_scope
 from tiercluster.values.envelopes import Envelope
 from tiercluster.values.keys import encode_key
@@ -450,8 +450,8 @@ class Trust:
         They are the client's own keys, followed by those in the user's local cache directory.
         """
         # These imports are deferred, because a client that checks no trace never needs them.
-        from tiercluster.calls.local_secret import LocalSecret, existing_keys  # noqa: PLC0415
         from tiercluster.operations import local_directory  # noqa: PLC0415
+        from tiercluster.procedures.local_secret import LocalSecret, existing_keys  # noqa: PLC0415
 
         try:
             secret = self._api.options.secret

@@ -16,8 +16,6 @@ from itertools import islice
 from stat import S_ISDIR, S_ISREG
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from tiercluster.calls.api import Api
-from tiercluster.calls.failures import Unlogged
 from tiercluster.common.interrupts import raise_wrapped_interrupt
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.common.recent import Recent
@@ -30,6 +28,8 @@ from tiercluster.memoize.inputs.files import status_of
 from tiercluster.memoize.inputs.input_checks import DEFAULT_CHECKER
 from tiercluster.memoize.inputs.traces import Input, Kind, Root, version_input
 from tiercluster.platforms.paths import SEPARATORS, is_remote, os_path
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.failures import Unlogged
 from tiercluster.values import signed
 from tiercluster.values.classes import WouldBeLost, current_scope, module_of
 from tiercluster.values.converter import WithRepeats, first_copies

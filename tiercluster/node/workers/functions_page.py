@@ -10,8 +10,6 @@ from typing import Any
 
 import zmq
 
-from tiercluster.calls.api import Api
-from tiercluster.calls.failures import Swallowed
 from tiercluster.cluster.cluster_store import ClusterStore
 from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.errors import TierclusterError
@@ -20,6 +18,8 @@ from tiercluster.memoize.catalog.reports import escape_unprintable, short_names
 from tiercluster.operations.operations import Operation
 from tiercluster.operations.options import make_options
 from tiercluster.operations.steps import Step, run
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.failures import Swallowed
 from tiercluster.values.keys import Space, encode_text
 from tiercluster.values.labels import label_of
 

@@ -12,7 +12,6 @@ from click.testing import CliRunner
 
 from tests.integration.cli.conftest import Run
 from tiercluster import Client, local
-from tiercluster.calls import scans
 from tiercluster.cli.admin import clear
 from tiercluster.cli.exit_codes import Code
 from tiercluster.cli.main import cli
@@ -22,6 +21,7 @@ from tiercluster.cluster.session.pool import Pool
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.memoize.catalog.entries import api_for
 from tiercluster.operations.operations import Operation
+from tiercluster.procedures import scans
 from tiercluster.values.keys import CATALOG, scope_prefix
 
 

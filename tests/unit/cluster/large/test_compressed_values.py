@@ -11,8 +11,6 @@ import pytest
 
 from tests.harness.memory_parts import PIECE, SOON_S, Make, Nodes, is_read, is_write
 from tests.harness.samples import mixed, noise, prose
-from tiercluster.calls.api import Description
-from tiercluster.calls.files import open_file
 from tiercluster.cluster import cluster_store
 from tiercluster.cluster.large import compressed
 from tiercluster.cluster.protocol.messages import Evicts, MovePart, PartState, Status, Via
@@ -32,6 +30,8 @@ from tiercluster.operations.parts import (
 )
 from tiercluster.operations.steps import CpuWork
 from tiercluster.platforms.cgroups import MemoryLimit
+from tiercluster.procedures.api import Description
+from tiercluster.procedures.files import open_file
 from tiercluster.values import headroom
 from tiercluster.values.encodings import COMPRESSED, ENVELOPE, MANIFEST, RAW
 from tiercluster.values.envelopes import NO_METADATA, in_envelope

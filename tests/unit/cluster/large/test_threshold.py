@@ -11,7 +11,6 @@ import pytest
 from tests.harness.memory_cluster import failed
 from tests.harness.memory_node import Memory, calls
 from tests.harness.memory_parts import PIECE, Make, Nodes, is_write, keep_disks_busy, value
-from tiercluster.calls.files import open_file
 from tiercluster.cluster import cluster_store
 from tiercluster.cluster.large.context import MAX_UPLOADS, STALLED_S
 from tiercluster.cluster.large.upload import COPIED_POLL_S
@@ -24,6 +23,7 @@ from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.operations.operations import GetOp, Operation, Path
 from tiercluster.operations.steps import Pause
+from tiercluster.procedures.files import open_file
 
 MEDIUM = value(1, PIECE + 1)
 

@@ -19,7 +19,6 @@ import pytest
 from tests.harness.memory_cluster import failed
 from tests.harness.memory_node import calls
 from tests.harness.memory_parts import PARTS, PIECE, SOON_S, Make, Nodes, is_read, is_write, value
-from tiercluster.calls import files, scans
 from tiercluster.cluster import cluster_store
 from tiercluster.cluster.large import upload
 from tiercluster.cluster.large.context import MAX_UPLOADS, SLICE_S
@@ -50,6 +49,7 @@ from tiercluster.operations.interface import NotKept
 from tiercluster.operations.operations import GetOp, Operation
 from tiercluster.operations.parts import Manifest, Part, read_part
 from tiercluster.operations.steps import CpuWork, Pause, Procedure, intercepted, with_deadline
+from tiercluster.procedures import files, scans
 from tiercluster.values.encodings import ENVELOPE, MANIFEST, RAW
 from tiercluster.values.envelopes import NO_METADATA, Metadata, in_envelope
 

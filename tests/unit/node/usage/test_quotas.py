@@ -12,8 +12,6 @@ from tests.harness.memory_cluster import failed, joined
 from tests.harness.memory_parts import PIECE, Make, Nodes, make, value
 from tests.unit.node.shard_world import key
 from tests.unit.node.store.ledger.world import Node, store
-from tiercluster.calls.api import Api
-from tiercluster.calls.failures import Swallowed
 from tiercluster.cluster.protocol.messages import Mode, MovePart, Peek, Status, Store, Via
 from tiercluster.node.common.cold_messages import ColdCommit
 from tiercluster.node.settings import MiB
@@ -23,6 +21,8 @@ from tiercluster.node.store.parts.replicator import Replicator
 from tiercluster.node.store.tables.key_hashes import SHARED_PREFIXES
 from tiercluster.node.usage import candidates, quotas
 from tiercluster.operations.parts import Part
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.failures import Swallowed
 from tiercluster.tiermap import DiskExcluded, Drain, LimitNamespace, Tier
 from tiercluster.values.encodings import PERSISTENT, cost_flags
 from tiercluster.values.keys import Space, scope_prefix

@@ -8,13 +8,13 @@ import pytest
 
 from tests.harness.memory_node import Going, Memory
 from tests.harness.options import cluster_options
-from tiercluster.calls.api import Api
-from tiercluster.calls.failures import Swallowed
-from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.errors import Unavailable
 from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.node.store.entries.retention import pin_queue_for
 from tiercluster.operations.operations import GetOp, OnceStoreOp
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.failures import Swallowed
+from tiercluster.procedures.unconfirmed import Unconfirmed
 from tiercluster.values.encodings import ENVELOPE, MANIFEST, PERSISTENT
 from tiercluster.values.envelopes import tag_ids
 from tiercluster.values.keys import Space

@@ -10,13 +10,13 @@ import pytest
 
 from tests.harness.memory_node import Memory
 from tests.harness.options import cluster_options
-from tiercluster.calls.api import Api
-from tiercluster.calls.failures import Swallowed
 from tiercluster.contrib import procedures
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.operations.operations import Operation
 from tiercluster.operations.steps import Procedure, Step, run
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.failures import Swallowed
 from tiercluster.values.keys import Space
 
 TIMEOUT_S = 1.0

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.calls import locks
 from tiercluster.errors import Unavailable
 from tiercluster.operations.operations import Operation
 from tiercluster.operations.steps import run
+from tiercluster.procedures import locks
 
 
 def test_abandoned_locks_beyond_the_limit_are_left_to_expire(

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.calls import locks
-from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import AccessDenied, Unavailable
 from tiercluster.operations.operations import DeleteOp, Operation, StoreOp, TouchOp
 from tiercluster.operations.steps import run
+from tiercluster.procedures import locks
+from tiercluster.procedures.unconfirmed import Unconfirmed
 
 KEYS = LOST, KEPT = b"\1ak", b"\1bk"
 

@@ -9,14 +9,14 @@ import pytest
 
 from tests.harness.options import cluster_options
 from tiercluster import local
-from tiercluster.calls.api import Api
-from tiercluster.calls.failures import Swallowed
-from tiercluster.calls.scans import KeyScan, delete_pattern, delete_prefix
 from tiercluster.cluster.protocol.messages import Count, DeletePrefix, Page, Scan
 from tiercluster.cluster.protocol.routing import POSITION_BITS, Router, slot_of
 from tiercluster.cluster.session.operations import DeletePrefixOp, MapOp, ScanOp
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 from tiercluster.operations.steps import Procedure, run
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.failures import Swallowed
+from tiercluster.procedures.scans import KeyScan, delete_pattern, delete_prefix
 from tiercluster.tiermap import Member, TierMap
 from tiercluster.values.keys import Space
 

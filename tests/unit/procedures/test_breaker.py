@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tiercluster.calls.breaker_state import (
+from tiercluster.procedures.breaker_state import (
     COOLDOWN_S,
     MAX_COOLDOWN_S,
     MAX_RELAPSE_COOLDOWN_S,

@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 
 from tests.harness.memory_node import Going, Memory
-from tiercluster.calls.api import Api
-from tiercluster.calls.failures import Swallowed
-from tiercluster.calls.unconfirmed import MAX_BULK_DELETES, MAX_KEYS, BulkDelete, Unconfirmed
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.operations.operations import DeleteOp, GetOp, Patience, StoreOp, TouchOp
 from tiercluster.operations.steps import Pause
+from tiercluster.procedures.api import Api
+from tiercluster.procedures.failures import Swallowed
+from tiercluster.procedures.unconfirmed import MAX_BULK_DELETES, MAX_KEYS, BulkDelete, Unconfirmed
 
 AWAY, K, LONG_S = Unavailable("away"), b"\0k", 3600.0
 
