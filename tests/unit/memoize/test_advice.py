@@ -77,7 +77,11 @@ class StoreClient:
     def __init__(self): self.headers = {}
     def get_object(self): return 1
 """,
-    "duckdb.py": "def sql(query): pass",
+    "duckdb.py": """
+class Error(Exception): ...
+def default_connection(): raise Error
+def sql(query): pass
+""",
     "kit-1.dist-info/RECORD": "kit/__init__.py,,\nduckdb.py,,\n",
 }
 

@@ -31,6 +31,8 @@ Log = pytest.LogCaptureFixture
 FRAMEWORKS = {
     "kit.dist-info/RECORD": "kit.py,,\nduckdb.py,,",
     "duckdb.py": """
+class Error(Exception): ...
+def default_connection(): raise Error
 def sql(text): ...
 def connect(): return type('C', (), {'execute': id})()
 """,
