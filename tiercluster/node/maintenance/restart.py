@@ -75,7 +75,7 @@ from tiercluster.node.store.ledger.suspended import Baseline, ChangedKeys
 from tiercluster.node.store.ledger.writer import LedgerWriter
 from tiercluster.node.store.parts.part_table import SavedParts
 from tiercluster.operations.ranking import LAST, Rank
-from tiercluster.tiermap import Loss, Member, Tier, TierMap, process_of
+from tiercluster.tiermap import Loss, Member, Tier, process_of
 
 from .missed_changes import WITH_MISSED_CHANGES, MissedChanges
 from .saved_index import (
@@ -394,62 +394,71 @@ class Startup(Job):
             self._empty_log(now)
 
     def _use_opened_disk(self, opened: ColdOpened, ledger: FoundLedger | None) -> None:
-        """Record what is on a disk that has just opened. ``ledger`` describes its database."""
-        ledger = self._merge_missed_changes(ledger)
-
-        if self.missed_changes is not None and _has_outdated_marker(opened, self.missed_changes):
-            # The disk must be treated as after a crash:
-            # 1. Process A stopped cleanly, and left a marker that says so.
-            # 2. Process B ran without the disk, so the index that A saved is out of date.
-            # Opening the disk has deleted A's marker, so a second attempt will not find it.
-            self.begin()
-            return
-
-        self._record_disk_contents(opened, ledger)
-
-    def _merge_missed_changes(self, ledger: FoundLedger | None) -> FoundLedger | None:
-        """Return the description of the ledger, updated with the changes that it has missed.
-
-        A stopping node saves its uncommitted changes in a separate file, in case its disk is
-        failing. They are valid only for the ledger that the node had then. If that ledger is gone,
-        or is at another commit, the changes are discarded.
-        """
-        if ledger is None or self.missed_changes is None:
-            self.missed_changes = None
-            return ledger
-
-        updated_ledger = self.missed_changes.apply_to_summary(ledger)
-        if not self.missed_changes.belong_to(updated_ledger):
-            self.missed_changes = None
-        return updated_ledger
-
-    def _record_disk_contents(self, opened: ColdOpened, ledger: FoundLedger | None) -> None:
         """Remember what the previous process has left on the disk, and tell the control worker.
 
         A clean stop leaves a marker and an index of all entries. A crash leaves only the ledger,
-        the database of persistent entries. Whether to reuse them is decided after this node has
-        joined.
+        which ``ledger`` describes. Whether to reuse them is decided after this node has joined.
         """
+        # A stopping node saves its uncommitted changes in a separate file, in case its disk is
+        # failing. They are valid only for the ledger that the node had then, at the same commit.
+        if ledger is None:
+            self.missed_changes = None
+        elif self.missed_changes is not None:
+            ledger = self.missed_changes.apply_to_summary(ledger)
+            if not self.missed_changes.belong_to(ledger):
+                self.missed_changes = None
+
+        if self.missed_changes is not None and opened.marker is not None:
+            stopped_incarnation, _generation = opened.marker
+            if process_of(stopped_incarnation) not in self.missed_changes.ledger.processes:
+                # The disk must be treated as after a crash:
+                # 1. Process A stopped cleanly, and left a marker that says so.
+                # 2. Process B ran without the disk, so the index that A saved is out of date.
+                # Opening the disk has deleted A's marker, so a second attempt will not find it.
+                self.begin()
+                return
+
         self._reopen_at = inf  # No further attempt to open the disk is needed.
         self._found_ledger = ledger
         self.found_on_disk = opened
 
+        # Find out how the previous process has ended.
         if opened.marker is not None:
-            report = self._record_clean_stop(opened.marker, opened.index)
+            self.state = DiskState.SAVED
+            if opened.index:
+                self.saved_entry_count = read_snapshot(opened.index).entries
+            incarnation, generation = opened.marker
+            report = ColdReady(
+                keepable=True, incarnation=incarnation, generation=generation, failure=None
+            )
         elif ledger is not None and ledger.header:
             # After a crash, the ledger's header takes the place of the saved index.
+            self.state = DiskState.CRASHED
             self.found_on_disk = replace(opened, index=ledger.header)
-            report = self._record_crash(ledger)
+            header = read_header(ledger.header)
+            self.saved_entry_count = header.rows
+            saved_map = SlotSnapshot.decode(header.snapshot).map
+            processes = tuple(ledger.processes)
+            report = replace(_NOTHING_TO_KEEP, ledger_map=saved_map, processes=processes)
         else:
             self.state = DiskState.NO_INDEX
             report = _NOTHING_TO_KEEP
 
         index = self.found_on_disk.index
         if index:
-            self._prepare_index(index, ledger)
+            if ledger is not None:
+                self.ledger_writer.note_found(ledger)
+
+            # Decoding takes seconds for millions of entries, so the join waits for it. Otherwise:
+            # 1. The node joins, and its shard decodes the index. It pings nobody meanwhile.
+            # 2. It is voted out, and joins again without its entries.
+            has_joined = bool(self.replica_state.incarnation)
+            if not has_joined:
+                self._decoded_index = decode_index(self.store, index, ledger)
+
+            # Report under which tier map the values were saved. The node can then refuse to join
+            # another cluster, which would erase them.
             if self._has_values:
-                # Report under which tier map the values were saved. The node can then refuse to
-                # join another cluster, which would erase them.
                 report = replace(report, values_map=read_snapshot(index).map)
 
         self.outbox.control(report)
@@ -460,38 +469,6 @@ class Startup(Job):
         ledger = self._found_ledger
         has_ledger_content = ledger is not None and (ledger.parts or Rank(*ledger.lowest) != LAST)
         return self.saved_entry_count > 0 or bool(has_ledger_content)
-
-    def _record_clean_stop(self, marker: tuple[str, int], index: bytes) -> ColdReady:
-        """Note that the disk was closed cleanly, and return the report for the control worker."""
-        self.state = DiskState.SAVED
-        if index:
-            self.saved_entry_count = read_snapshot(index).entries
-
-        incarnation, generation = marker
-        return ColdReady(
-            keepable=True, incarnation=incarnation, generation=generation, failure=None
-        )
-
-    def _record_crash(self, ledger: FoundLedger) -> ColdReady:
-        """Note that only a ledger has survived, and return the report for the control worker."""
-        self.state = DiskState.CRASHED
-        header = read_header(ledger.header)
-        self.saved_entry_count = header.rows
-
-        saved_map = SlotSnapshot.decode(header.snapshot).map
-        return replace(_NOTHING_TO_KEEP, ledger_map=saved_map, processes=tuple(ledger.processes))
-
-    def _prepare_index(self, index: bytes, ledger: FoundLedger | None) -> None:
-        """Tell the ledger's writer what was found, and decode the index before the node joins."""
-        if ledger is not None:
-            self.ledger_writer.note_found(ledger)
-
-        # Decoding takes seconds for millions of entries, so the join waits for it. Otherwise:
-        # 1. The node joins, and its shard decodes the index. It pings nobody meanwhile.
-        # 2. It is voted out, and joins again without its entries.
-        has_joined = bool(self.replica_state.incarnation)
-        if not has_joined:
-            self._decoded_index = decode_index(self.store, index, ledger)
 
     def found_empty(self, has_ledger: bool) -> bool:
         """Forget the saved index of entries, because a health check has found the disk empty.
@@ -534,57 +511,55 @@ class Startup(Job):
         Only the tier map of a running cluster shows whether the entries are still valid. So nothing
         happens until this process has joined one. Call this before taking over that map's slots.
         """
-        self._resume_from_memory()  # if this process has kept running through a cluster stop
-
         me = self.view.me
+
+        # A process that has kept running through a cluster stop still has its entries in memory.
+        frozen = self.in_memory
+        self.in_memory = None
+        if frozen is not None and me is not None and me.saved_incarnation:
+            snapshot = frozen.snapshot
+            if me.saved_incarnation == snapshot.incarnation and self._is_snapshot_valid(snapshot):
+                self._resume_replication(snapshot, frozen.unreplicated, self.store.min_epochs)
+
         if me is None or not me.incarnation or me.incarnation != ownership.incarnation:
             return  # This process has not joined yet.
         if self.view.map.is_stopped or self.store.is_frozen_for_shutdown:
             return
 
+        # If the cluster counts on a disk that has not opened, use the copy of its index that the
+        # last stop has saved elsewhere. The node continues as if the disk had opened and then
+        # failed. A later probe checks that the disk really has that ledger.
         is_disk_closed = self.state in (DiskState.OPENING, DiskState.MISSING)
         is_expected_to_recover = bool(me.saved_incarnation) and me.has_crashed
-        if is_disk_closed and is_expected_to_recover:
-            # The cluster counts on this disk's entries, but the disk has not opened. Use the copy
-            # of its index that the last stop has saved elsewhere.
-            self._resume_without_disk(now)
+        if is_disk_closed and is_expected_to_recover and self.missed_changes is not None:
+            self._has_resumed_without_disk = True
+            self.store.tier_health.trip(COLD, self._open_failure or _NOT_OPEN, now)
+            self._use_opened_disk(_EMPTY_DISK, self.missed_changes.ledger)
 
-        if self.found_on_disk is not None:
-            self._decide_on_disk(me, _OpenedDisk(self.found_on_disk), now)
-
-    def _resume_from_memory(self) -> None:
-        """Resume replication if this process has kept its entries in memory through a cluster stop.
-
-        Nothing happens unless the new tier map says that those entries are still valid.
-        """
-        frozen = self.in_memory
-        self.in_memory = None
-        me = self.view.me
-        if frozen is None or me is None or not me.saved_incarnation:
+        if self.found_on_disk is None:
             return
-
-        is_trusted = me.saved_incarnation == frozen.snapshot.incarnation
-        if is_trusted and self._is_snapshot_valid(frozen.snapshot):
-            self._resume_replication(frozen.snapshot, frozen.unreplicated, self.store.min_epochs)
-
-    def _decide_on_disk(self, me: Member, disk: _OpenedDisk, now: float) -> None:
-        """Reuse or discard what the previous process has left on the disk.
-
-        That depends on how the process ended, and on how far the tier map still trusts its entries.
-        """
+        disk = _OpenedDisk(self.found_on_disk)
         validity = self._assess_validity(me, disk)
 
         # In a cluster without replicas, slots may have moved away while this disk was failing.
         # Their entries could not be copied, so count them as lost.
         has_only_copies = self.saved_entry_count > 0 and self.view.map.copies == 1
-        if has_only_copies and not me.disk_counts_as_copy:
-            self._count_uncopied_slots(disk.snapshot, validity)
+        is_wanted = validity not in (Validity.UNWANTED, Validity.FOREIGN)
+        if has_only_copies and is_wanted and not me.disk_counts_as_copy:
+            uncopied_slots = disk.snapshot.owned
+            if validity is Validity.CURRENT:
+                uncopied_slots -= self._valid_slots(disk.snapshot)
+            if uncopied_slots:
+                self.store.missing.lost[Loss.UNACCOUNTED] += len(uncopied_slots)
 
         match DISK_ACTIONS[self.state, validity]:
             case DiskAction.ADOPT:  # serve the entries
                 self._resume(disk, now)
             case DiskAction.CHECK:  # hide them until their owners confirm them
-                self._load_unchecked(disk, now)
+                if self._restore_index(disk.opened, range(SLOTS), now):
+                    self._hide_until_checked(disk, range(SLOTS))
+                else:
+                    self._keep_only_parts(now)
             case DiskAction.KEEP_PARTS:  # keep only the files of large values
                 self._keep_only_parts(now)
             case DiskAction.WIPE:
@@ -598,31 +573,6 @@ class Startup(Job):
         self.found_on_disk = None
         self.missed_changes = None
         self.saved_entry_count = 0
-
-    def _count_uncopied_slots(self, snapshot: SlotSnapshot, validity: Validity) -> None:
-        """Report a loss for each slot that moved away before this failed disk could be copied."""
-        if validity in (Validity.UNWANTED, Validity.FOREIGN):
-            return
-
-        uncopied_slots = snapshot.owned
-        if validity is Validity.CURRENT:
-            uncopied_slots -= self._valid_slots(snapshot)
-
-        if uncopied_slots:
-            self.store.missing.lost[Loss.UNACCOUNTED] += len(uncopied_slots)
-
-    def _resume_without_disk(self, now: float) -> None:
-        """Resume without the disk, from the ledger's index that the last stop has saved elsewhere.
-
-        The node continues as if the disk had opened and then failed. A later probe checks that the
-        disk really has that ledger.
-        """
-        if self.missed_changes is None:
-            return
-
-        self._has_resumed_without_disk = True
-        self.store.tier_health.trip(COLD, self._open_failure or _NOT_OPEN, now)
-        self._use_opened_disk(_EMPTY_DISK, self.missed_changes.ledger)
 
     def _assess_validity(self, me: Member, disk: _OpenedDisk) -> Validity:
         """Work out from the tier map how far the entries on the disk can still be trusted.
@@ -647,51 +597,36 @@ class Startup(Job):
 
         if self.store.tier_health.is_drained(COLD):
             return Validity.UNWANTED
-        if self._can_load_saved_entries() and self._can_be_checked(disk):
+
+        # If the disk opens so late that new entries have been stored, a key could exist twice.
+        can_load = self.store.tier_health.tiers[COLD].is_usable and self.store.entry_count == 0
+        if can_load and self._can_be_checked(disk):
             return Validity.OUTDATED
         return Validity.UNCHECKABLE
-
-    def _can_load_saved_entries(self) -> bool:
-        """Return whether the disk is in service, and this process has stored nothing yet.
-
-        If the disk opens so late that new entries have been stored, a key could exist twice.
-        """
-        return self.store.tier_health.tiers[COLD].is_usable and self.store.entry_count == 0
 
     def _is_disk_current(self, me: Member, disk: _OpenedDisk) -> bool:
         """Return whether the disk has slots of this node, and has missed no acknowledged write."""
         if not me.saved_incarnation or self.state is DiskState.NO_INDEX:
             return False
-        if not self._is_expected_disk(me, disk):
-            return False
 
-        snapshot = disk.snapshot
-        has_slots = bool(self._still_owned_slots(snapshot) or self._valid_slots(snapshot))
-        return has_slots and self._is_snapshot_valid(snapshot)
-
-    def _is_expected_disk(self, me: Member, disk: _OpenedDisk) -> bool:
-        """Return whether the opened disk is the one that the tier map records as still current."""
+        # It must be the disk that the tier map records as still current.
         if self.has_crashed and self._found_ledger is not None:
             # A crash leaves no marker, but the ledger lists the processes that have used it. The
             # process that the tier map remembers must be one of them.
             is_from_last_process = process_of(me.saved_incarnation) in self._found_ledger.processes
             is_invalidated = self.view.map.invalidates_ledger(me.id, disk.snapshot.map)
-            return me.has_crashed and is_from_last_process and not is_invalidated
-
-        # After a clean stop, the marker says which incarnation of this node has closed the disk.
-        # It also has the disk's generation, which rises whenever the disk is emptied.
-        expected_marker = (me.saved_incarnation, me.tier(Tier.COLD).generation)
-        return disk.opened.marker == expected_marker
-
-    def _load_unchecked(self, disk: _OpenedDisk, now: float) -> None:
-        """Load the entries on disk, but hide them until their owners confirm that they are current.
-
-        Confirmed entries need not be transferred again.
-        """
-        if self._restore_index(disk.opened, range(SLOTS), now):
-            self._hide_until_checked(disk, range(SLOTS))
+            is_expected_disk = me.has_crashed and is_from_last_process and not is_invalidated
         else:
-            self._keep_only_parts(now)
+            # After a clean stop, the marker says which incarnation of this node has closed the
+            # disk. It also has the disk's generation, which rises whenever the disk is emptied.
+            expected_marker = (me.saved_incarnation, me.tier(Tier.COLD).generation)
+            is_expected_disk = disk.opened.marker == expected_marker
+        if not is_expected_disk:
+            return False
+
+        snapshot = disk.snapshot
+        has_slots = bool(self._still_owned_slots(snapshot) or self._valid_slots(snapshot))
+        return has_slots and self._is_snapshot_valid(snapshot)
 
     def _hide_until_checked(self, disk: _OpenedDisk, slots: Sequence[int]) -> None:
         """Hide the saved entries of these slots until other nodes confirm that they are current."""
@@ -703,22 +638,14 @@ class Startup(Job):
             self.has_crashed and disk.snapshot.map.version <= me.ledger_invalid_until
         )
         if not is_ledger_invalid:
-            self._suspend_persistent_entries(disk, slots)
+            # Entries that the previous process had already set aside keep their earlier baseline.
+            for slot, (baseline, changed) in disk.header.suspended.items():
+                self.store.suspend({slot: Baseline(*baseline)}, {slot: ChangedKeys.of(changed)})
+
+            baselines = self._find_baselines(disk.snapshot, slots)
+            self.store.suspend(baselines, disk.header.changes_in_flight)
 
         self.store.hide_until_checked(slots)
-
-    def _suspend_persistent_entries(self, disk: _OpenedDisk, slots: Sequence[int]) -> None:
-        """Set aside the persistent entries of these slots, so that they can be restored later.
-
-        Each slot gets a record of when it was last up to date, its baseline. Other nodes log which
-        keys have changed since then, and the unchanged entries can be restored.
-        """
-        # Entries that the previous process had already set aside keep their earlier baseline.
-        for slot, (baseline, changed_keys) in disk.header.suspended.items():
-            self.store.suspend({slot: Baseline(*baseline)}, {slot: ChangedKeys.of(changed_keys)})
-
-        baselines = self._find_baselines(disk.snapshot, slots)
-        self.store.suspend(baselines, disk.header.changes_in_flight)
 
     def _find_baselines(self, snapshot: SlotSnapshot, slots: Sequence[int]) -> dict[int, Baseline]:
         """Return, by slot, the last tier map version and commit at which the disk was up to date.
@@ -726,7 +653,15 @@ class Startup(Job):
         Other nodes use this "baseline" to tell which keys have changed since. Slots that the
         previous process did not store are left out.
         """
-        version = self._last_up_to_date_version(snapshot)
+        # That is the map that was saved on the disk, unless this node went on serving its slots
+        # until the whole cluster stopped. Merely having kept its slots is not enough:
+        # 1. This node is voted out, and the owner of a slot then deletes a key.
+        # 2. All nodes crash. Only our disk survives, so the map never takes our slots away.
+        # 3. The key has not changed since the stop, so our old value would be restored.
+        version = snapshot.map.version
+        stopped_map = self.view.previous
+        if self.view.node in stopped_map.stop.served and self._held_slots_until_stop(snapshot):
+            version = stopped_map.version
         baseline = Baseline(version, self.store.ledger_index.durable_commit)
 
         if self.has_crashed:
@@ -734,23 +669,6 @@ class Startup(Job):
             saved_holders = holders_and_guests(snapshot.map)
             return {slot: baseline for slot in slots if self.view.node in saved_holders[slot]}
         return {slot: baseline for slot in slots if slot in snapshot.slots}
-
-    def _last_up_to_date_version(self, snapshot: SlotSnapshot) -> int:
-        """Return the version of the last tier map under which the disk was known to be up to date.
-
-        That is the map that was saved on the disk, unless this node went on serving its slots until
-        the whole cluster stopped.
-        """
-        stopped_map = self.view.previous
-
-        # The node must have served until the stop. Merely having kept its slots is not enough:
-        # 1. This node is voted out, and the owner of a slot then deletes a key.
-        # 2. All nodes crash. Only our disk survives, so the map never takes our slots away.
-        # 3. The key has not changed since the stop, so our old value would be restored.
-        has_served_until_stop = self.view.node in stopped_map.stop.served
-        if has_served_until_stop and self._held_slots_until_stop(snapshot):
-            return stopped_map.version
-        return snapshot.map.version
 
     def _can_be_checked(self, disk: _OpenedDisk) -> bool:
         """Return whether other nodes can tell which entries on this disk are still current.
@@ -789,14 +707,30 @@ class Startup(Job):
         is_ledger_missing = should_have_ledger and not self._is_ledger_current(disk.header)
 
         # Load the entries. Missing ones could be from any slot, so other nodes must refill all.
-        lost_count = self._load_all_entries(disk, now)
-        if is_ledger_missing or lost_count > 0:
+        removed_before = self.store.removed_counts.total()
+        self.adopt(disk.opened, range(SLOTS), now)
+        if is_ledger_missing or self.store.removed_counts.total() > removed_before:
             snapshot = replace(snapshot, incomplete=snapshot.slots)
 
         # Hide the entries that may be stale.
         invalid_slots = [slot for slot in range(SLOTS) if slot not in valid_slots]
         self._hide_until_checked(disk, invalid_slots)
-        self._resume_ownership(disk, valid_slots)
+
+        # Continue the previous process's logs of changed keys, for the slots that we still own,
+        # unless the cluster has been reconfigured by force since they were saved.
+        owned_slots = self._still_owned_slots(snapshot)
+        change_logs = []
+        if snapshot.map.recovery == self.view.map.recovery:
+            change_logs = [log for log in disk.header.histories if log.slot in owned_slots]
+        self.peering.inherit(snapshot.map.version, disk.header.changes_in_flight, change_logs)
+
+        # An owned slot that is not valid takes a replica's values. Before a client sees those, our
+        # disk must record that its own are invalid, as the next commit does. Otherwise:
+        # 1. Our disk has x = 1 and a replica has x = 2. A client reads x = 2.
+        # 2. All nodes crash again, and our disk still shows x = 1 as valid.
+        # 3. The client now reads x = 1.
+        if owned_slots - valid_slots:
+            self.store.ledger_index.delay_all_answers()
 
         # Continue replication, beginning with the changes that replicas may have missed.
         self.store.resume_checks(snapshot.incomplete)
@@ -804,43 +738,6 @@ class Startup(Job):
         self._resume_replication(snapshot, unreplicated, min_epochs=[0] * SLOTS)
         if is_ledger_missing:
             self.store.completeness.mark_rows_unknown(valid_slots)
-
-    def _load_all_entries(self, disk: _OpenedDisk, now: float) -> int:
-        """Load the saved entries of all slots, and return how many turned out to be lost."""
-        removed_before = self.store.removed_counts.total()
-        self.adopt(disk.opened, range(SLOTS), now)
-        return self.store.removed_counts.total() - removed_before
-
-    def _resume_ownership(self, disk: _OpenedDisk, valid_slots: frozenset[int]) -> None:
-        """Prepare to serve the slots that this node owned before the restart, and still owns.
-
-        ``valid_slots`` are those whose values on this disk may be served. For any other slot, the
-        node has to use the values of a replica.
-        """
-        owned_slots = self._still_owned_slots(disk.snapshot)
-        self._inherit_change_logs(disk, owned_slots)
-
-        # Before a client sees a replica's value, our disk must record that its own values are
-        # invalid. The next commit does that, so delay all answers until then. Otherwise:
-        # 1. Our disk has x = 1 and a replica has x = 2. A client reads x = 2.
-        # 2. All nodes crash again, and our disk still shows x = 1 as valid.
-        # 3. The client now reads x = 1.
-        slots_using_replica_values = owned_slots - valid_slots
-        if slots_using_replica_values:
-            self.store.ledger_index.delay_all_answers()
-
-    def _inherit_change_logs(self, disk: _OpenedDisk, owned_slots: frozenset[int]) -> None:
-        """Continue the previous process's logs of changed keys, for the slots that we still own.
-
-        The logs are dropped if the cluster has been reconfigured by force since they were saved.
-        """
-        saved_map = disk.snapshot.map
-        if saved_map.recovery == self.view.map.recovery:
-            change_logs = [log for log in disk.header.histories if log.slot in owned_slots]
-        else:
-            change_logs = []
-
-        self.peering.inherit(saved_map.version, disk.header.changes_in_flight, change_logs)
 
     def _is_snapshot_valid(self, snapshot: SlotSnapshot) -> bool:
         """Return whether the cluster has not reset this node to empty since it saved these slots.
@@ -902,8 +799,18 @@ class Startup(Job):
             for slot in owned_slots
             if not intact_members.intersection(saved_holders[slot], current_holders[slot])
         }
-        trusted_slots = slots_without_intact_replica | self._slots_agreeing_with_replicas()
-        return owned_slots & trusted_slots
+
+        # If the last process saved its missed changes, the disk is known to match the replicas in
+        # the slots without changes in flight. Its values must be kept there, because a replica that
+        # was filled while the disk was failing is missing some of them.
+        agreeing_slots = set[int]()
+        if self.missed_changes is not None:
+            ledger = self.missed_changes.ledger
+            me = self.view.members[self.view.node]
+            if process_of(me.saved_incarnation) in ledger.processes:
+                agreeing_slots = set(range(SLOTS)).difference(read_header(ledger.header).unsettled)
+
+        return owned_slots & (slots_without_intact_replica | agreeing_slots)
 
     def _valid_slots_after_clean_stop(self, snapshot: SlotSnapshot) -> frozenset[int]:
         """Return the slots whose saved entries may be served at once after a clean stop.
@@ -911,79 +818,32 @@ class Startup(Job):
         The last writes may have reached only some of a slot's nodes. So this node's copy is valid
         only if it takes precedence over the other copies, or if the owner can make them equal.
         """
-        valid_slots = self._slots_where_our_copy_wins(snapshot)
-        if self._has_missed_no_write(snapshot):
-            return valid_slots.union(self._slots_whose_owner_can_resend(snapshot))
-        return valid_slots
-
-    def _slots_where_our_copy_wins(self, snapshot: SlotSnapshot) -> frozenset[int]:
-        """Return the saved slots in which this node's copy takes precedence over all other copies.
-
-        The node must either still own the slot, or come first among the slot's holders that have
-        kept all their entries.
-        """
+        # Our copy takes precedence if we still own the slot, or come first among its holders that
+        # have kept all their entries.
         saved_holders = holders_and_guests(snapshot.map)  # by slot, the owner and then the replicas
         intact_members = self._intact_members()
-        slots_where_first = {
+        valid_slots = self._still_owned_slots(snapshot) | {
             slot
             for slot in snapshot.slots
             if _first_among(saved_holders[slot], intact_members) == self.view.node
         }
-        return self._still_owned_slots(snapshot) | slots_where_first
+        if not self._has_missed_no_write(snapshot):
+            return valid_slots
 
-    def _slots_whose_owner_can_resend(self, snapshot: SlotSnapshot) -> list[int]:
-        """Return the saved slots whose owner can resend any last writes that replicas lack."""
-        saved_holders = holders_and_guests(snapshot.map)
-        unreliable_owners = self._members_unable_to_resend()
-        return [
-            slot for slot in snapshot.slots if _owner(saved_holders[slot]) not in unreliable_owners
-        ]
-
-    def _members_unable_to_resend(self) -> set[str]:
-        """Return the members that have crashed while their replicas may have lacked some writes."""
+        # An owner can resend its last writes, unless it has crashed while its replicas lacked some.
         crashed_members = {
             member.id
             for member in self.view.map.members
             if member.saved_incarnation and member.has_crashed
         }
-        members_with_nothing_to_resend = self.view.previous.stop.replicated
-        return crashed_members.difference(members_with_nothing_to_resend)
+        unable_to_resend = crashed_members.difference(self.view.previous.stop.replicated)
+        return valid_slots | {
+            slot for slot in snapshot.slots if _owner(saved_holders[slot]) not in unable_to_resend
+        }
 
     def _intact_members(self) -> set[str]:
         """Return the ids of the members that have kept all their entries through the last stop."""
         return {member.id for member in self.view.map.members if member.intact_version}
-
-    def _slots_agreeing_with_replicas(self) -> set[int]:
-        """Return the slots in which this disk's persistent values are known to match the replicas.
-
-        That is known only if the last process saved a record of its unfinished changes when it
-        stopped. The disk's values must be kept in these slots, because a replica that was filled
-        while the disk was failing is missing some of them.
-        """
-        if self.missed_changes is None:
-            return set()
-
-        ledger = self.missed_changes.ledger
-        me = self.view.members[self.view.node]
-        if process_of(me.saved_incarnation) not in ledger.processes:
-            return set()
-
-        slots_with_changes_in_flight = read_header(ledger.header).unsettled
-        return set(range(SLOTS)).difference(slots_with_changes_in_flight)
-
-    def _last_held_version(self, snapshot: SlotSnapshot) -> int:
-        """Return the last map version under which this node certainly held the saved slots.
-
-        `ReplicaState` compares it with the current version to tell whether the node may have missed
-        writes.
-        """
-        previous_version = self.view.version - 1
-        if self._has_missed_no_write(snapshot):
-            return previous_version
-
-        me = self.view.me
-        last_intact_version = me.intact_version if me is not None else 0
-        return min(previous_version, last_intact_version)
 
     def _resume_replication(
         self, snapshot: SlotSnapshot, unreplicated: Unreplicated, min_epochs: Sequence[int]
@@ -999,90 +859,61 @@ class Startup(Job):
             min_epochs: By slot, the epoch (a counter stored with each entry) below which entries
                 are hidden.
         """
-        new_incarnations = self._new_incarnations(snapshot)
-        resumed_map = self._map_to_resume_from(snapshot, new_incarnations)
-        valid_slots = self._valid_slots(snapshot)
-        valid_min_epochs = {slot: min_epochs[slot] for slot in valid_slots}
-        self._restore_slot_state(snapshot, resumed_map, valid_min_epochs)
-        self._hide_possibly_stale_entries()
-
-        self._resend_changes(unreplicated, new_incarnations)
-
-        # Take the changes of invalid slots out of the queue again. Their owners may have accepted
-        # newer writes without us, which the resent changes would overwrite.
-        invalid_slots = set(range(SLOTS)) - valid_slots
-        self.sender.uncommitted.pop(invalid_slots)
-
-    def _restore_slot_state(
-        self, snapshot: SlotSnapshot, resumed_map: TierMap, valid_min_epochs: dict[int, int]
-    ) -> None:
-        """Restore this node's record of which slots it stores, and which are missing entries.
-
-        Args:
-            snapshot: The slots that the node stored when it stopped.
-            resumed_map: The tier map from which replication continues.
-            valid_min_epochs: The slots whose entries are still valid, each with its minimum epoch.
-        """
-        # To report losses, the node tracks the slots in which it can name every persistent entry.
-        # It cannot do that as a replica that was still missing entries when it stopped.
-        valid_slots = valid_min_epochs.keys()
-        incomplete_replica_slots = snapshot.incomplete - snapshot.owned
-        self.store.completeness.mark_rows_known(valid_slots - incomplete_replica_slots)
-
-        self.replica_state.resume(resumed_map, valid_min_epochs, snapshot.incomplete)
-
-    def _hide_possibly_stale_entries(self) -> None:
-        """Hide the entries of the slots that `ReplicaState.resume` has not accepted as valid."""
         store = self.store
 
-        # First set aside the persistent entries, so that the unchanged ones can be restored later.
-        self.peering.suspend()
-        store.set_min_epochs(self.replica_state.min_epochs, self.replica_state.epoch)
-
-        if not store.is_disk_readable:  # Any slot may have entries on the unreadable disk.
-            store.completeness.mark_incomplete(store.kept_slots, COLD)
-
-        self.receiver.use_min_epochs()  # Changes in the hidden slots must not be resent.
-
-    def _new_incarnations(self, snapshot: SlotSnapshot) -> dict[str, str]:
-        """Map the old incarnation of each member that is back with its disk to its new one."""
+        # Map the old incarnation of each member that is back with its disk to its new one. The tier
+        # map may not remember our own, because a later process may have started and crashed since.
         new_incarnations = {
             member.saved_incarnation: member.incarnation
             for member in self.view.map.members
             if member.saved_incarnation
         }
-
-        # Add the incarnation under which our snapshot was saved. The tier map may not remember it,
-        # because a later process may have started and crashed since then.
         new_incarnations[snapshot.incarnation] = self.view.incarnation
-        return new_incarnations
 
-    def _map_to_resume_from(
-        self, snapshot: SlotSnapshot, new_incarnations: Mapping[str, str]
-    ) -> TierMap:
-        """Return the saved tier map, changed so that it shows no restart of the returning members.
-
-        Replication would take a new incarnation as a sign of missed writes, and hide the entries.
-        """
+        # Continue from the saved map, changed so that it shows no restart of those members.
+        # Replication would take a new incarnation as a sign of missed writes, and hide the entries.
         members = []
         for member in snapshot.map.members:
             incarnation = new_incarnations.get(member.incarnation, member.incarnation)
             members.append(replace(member, incarnation=incarnation))
 
-        version = self._last_held_version(snapshot)
-        return replace(snapshot.map, members=tuple(members), version=version)
+        # Its version is the last under which this node certainly held the saved slots.
+        version = self.view.version - 1
+        if not self._has_missed_no_write(snapshot):
+            me = self.view.me
+            version = min(version, me.intact_version if me is not None else 0)
+        resumed_map = replace(snapshot.map, members=tuple(members), version=version)
 
-    def _resend_changes(self, changes: Unreplicated, new_incarnations: Mapping[str, str]) -> None:
-        """Queue the changes that only some nodes had at the stop, to be replicated again."""
-        # Without this, a read could go back in time:
+        # To report losses, the node tracks the slots in which it can name every persistent entry.
+        # It cannot do that as a replica that was still missing entries when it stopped.
+        valid_slots = self._valid_slots(snapshot)
+        valid_min_epochs = {slot: min_epochs[slot] for slot in valid_slots}
+        incomplete_replica_slots = snapshot.incomplete - snapshot.owned
+        store.completeness.mark_rows_known(valid_min_epochs.keys() - incomplete_replica_slots)
+        self.replica_state.resume(resumed_map, valid_min_epochs, snapshot.incomplete)
+
+        # Hide the entries of the other slots. First set aside the persistent ones, so that those
+        # that are unchanged can be restored later.
+        self.peering.suspend()
+        store.set_min_epochs(self.replica_state.min_epochs, self.replica_state.epoch)
+        if not store.is_disk_readable:  # Any slot may have entries on the unreadable disk.
+            store.completeness.mark_incomplete(store.kept_slots, COLD)
+        self.receiver.use_min_epochs()  # Changes in the hidden slots must not be resent.
+
+        # Queue the changes that only some nodes had at the stop. Otherwise:
         # 1. A applies x = 2, and the cluster stops before its replica B has that.
         # 2. After the start a client reads x = 2 from A's disk.
         # 3. A dies, and B answers with x = 1 from its own disk.
-        updated_changes = [
+        changes = [
             change._replace(source=new_incarnations.get(change.source, change.source))
-            for change in changes
+            for change in unreplicated
         ]
-        self.sender.inherit(self.replica_state.incarnation, updated_changes)
+        self.sender.inherit(self.replica_state.incarnation, changes)
+
+        # Take the changes of invalid slots out of the queue again. Their owners may have accepted
+        # newer writes without us, which the resent changes would overwrite.
+        invalid_slots = set(range(SLOTS)) - valid_slots
+        self.sender.uncommitted.pop(invalid_slots)
 
     def adopt(self, opened: ColdOpened, slots: Container[int], now: float) -> None:
         """Make the saved entries of these slots readable, or give them up if none can be restored.
@@ -1117,21 +948,16 @@ class Startup(Job):
         else:
             self._reject_ledger()
 
-        self._forget_missing_blocks(opened)
-        return True
-
-    def _forget_missing_blocks(self, opened: ColdOpened) -> None:
-        """Remove from the loaded index the blocks that the disk no longer has."""
+        # Remove from the index the blocks that the disk no longer has.
         log = self.store.log
-        budget = self.store.budget
-
         if log.oldest_serial < opened.oldest <= log.end:
             # The last stop has evicted the oldest blocks to make room for the index.
             log.evict(opened.oldest)
-            budget.note_log(opened.size_bytes)
-        elif budget.log_bytes and not opened.size_bytes:
+            self.store.budget.note_log(opened.size_bytes)
+        elif self.store.budget.log_bytes and not opened.size_bytes:
             # A probe has found the disk without any blocks; see `found_empty`.
             self.store.abandon_log()
+        return True
 
     def _is_ledger_current(self, header: Header) -> bool:
         """Return whether the ledger on disk is at the commit that the index expects."""
@@ -1232,15 +1058,6 @@ class Startup(Job):
 def _decode_ledger(opened: ColdOpened) -> FoundLedger | None:
     """Return the summary of the ledger on the opened disk, or None if the disk has no ledger."""
     return FoundLedger(*cbor2.loads(opened.ledger)) if opened.ledger else None
-
-
-def _has_outdated_marker(opened: ColdOpened, missed_changes: MissedChanges) -> bool:
-    """Return whether a later process has run without this disk since its marker was written."""
-    if opened.marker is None:
-        return False
-
-    incarnation, _generation = opened.marker
-    return process_of(incarnation) not in missed_changes.ledger.processes
 
 
 def _owner(slot_holders: Sequence[str]) -> str | None:
