@@ -15,11 +15,11 @@ from math import inf
 from tiercluster.node.common.messages import ShardTurn
 from tiercluster.node.common.proposals import Proposal
 from tiercluster.tiermap import (
+    Command,
     DiskExcluded,
     DiskIncluded,
     DiskReadOnly,
     Member,
-    Tier,
     TierMap,
     evidence,
     has_working_disk,
@@ -60,57 +60,39 @@ class DiskPlacement:
         if is_report_outdated or not me.can_hold_entries:
             return []
 
-        proposals = self._propose_read_only_change(me, shard_report.is_read_only)
-        if not shard_report.writes_to_disk:
-            proposals += self._exclude_after_long_outage(tier_map, me, now)
-        elif has_all_copies:
-            proposals += self._include_recovered_disk(tier_map, me)
-        return proposals
+        proposals = []
+        command: Command
 
-    def _propose_read_only_change(self, me: Member, is_read_only: bool) -> list[Proposal]:
-        """Propose recording whether the disk is read-only, unless the map already agrees."""
-        if is_read_only == me.tier(Tier.COLD).is_read_only:
-            return []
+        is_read_only = shard_report.is_read_only
+        if is_read_only != me.disk.is_read_only:
+            command = DiskReadOnly(
+                id="", by=me.id, node=me.id, incarnation=me.incarnation, is_read_only=is_read_only
+            )
+            proposals.append(Proposal("read-only", (me.incarnation, is_read_only), command))
 
-        command = DiskReadOnly(
-            id="", by=me.id, node=me.id, incarnation=me.incarnation, is_read_only=is_read_only
-        )
-        return [Proposal("read-only", key=(me.incarnation, is_read_only), command=command)]
+        # A disk that is back in service counts as a copy again once it is refilled.
+        if shard_report.writes_to_disk:
+            is_back_in_service = me.serves and has_working_disk(me)
+            if is_back_in_service and has_all_copies and not me.disk_counts_as_copy:
+                command = DiskIncluded(id="", by=me.id, node=me.id, known_version=tier_map.version)
+                proposals.append(Proposal(SUBJECT, key=tier_map.version, command=command))
+            return proposals
 
-    def _include_recovered_disk(self, tier_map: TierMap, me: Member) -> list[Proposal]:
-        """Propose that the refilled disk counts as a copy again, once it is back in service."""
-        is_back_in_service = me.serves and has_working_disk(me)
-        if me.disk_counts_as_copy or not is_back_in_service:
-            return []
-
-        command = DiskIncluded(id="", by=me.id, node=me.id, known_version=tier_map.version)
-        return [Proposal(SUBJECT, key=tier_map.version, command=command)]
-
-    def _exclude_after_long_outage(
-        self, tier_map: TierMap, me: Member, now: float
-    ) -> list[Proposal]:
-        """Let other nodes store this node's values instead, if its disk has been failing for long.
-
-        Call this at every tick at which the disk accepts no writes.
-        """
-        # A disk that fails again soon continues its previous outage.
-        is_new_outage = now > self._last_unwritable_at + MIN_HEALTHY_PERIOD_S
-        if is_new_outage:
+        # The disk takes no writes. One that fails again soon continues its previous outage.
+        if now > self._last_unwritable_at + MIN_HEALTHY_PERIOD_S:
             self._outage_began_at = now
         self._last_unwritable_at = now
 
+        # After a long outage, other nodes store this node's values instead, if the map allows it.
         outage_s = now - self._outage_began_at
-        if not me.disk_counts_as_copy or outage_s < LONG_OUTAGE_S:
-            return []
-        would_be_refused = bool(refusal_of_exclusion(tier_map, me.id))
-        if would_be_refused:
-            return []
-
-        command = DiskExcluded(
-            id="",
-            by=me.id,
-            node=me.id,
-            incarnation=me.incarnation,
-            evidence=evidence(out_s=round(outage_s, 1)),
-        )
-        return [Proposal(SUBJECT, key=me.incarnation, command=command)]
+        is_due = me.disk_counts_as_copy and outage_s >= LONG_OUTAGE_S
+        if is_due and not refusal_of_exclusion(tier_map, me.id):
+            command = DiskExcluded(
+                id="",
+                by=me.id,
+                node=me.id,
+                incarnation=me.incarnation,
+                evidence=evidence(out_s=round(outage_s, 1)),
+            )
+            proposals.append(Proposal(SUBJECT, key=me.incarnation, command=command))
+        return proposals

@@ -114,11 +114,6 @@ def _is_in_service(record: TierRecord) -> bool:
     return record.health is Health.UP and not record.suspect
 
 
-def _is_restored_by_operator(record: TierRecord) -> bool:
-    """Return whether a tier is RECOVERING by an operator's command, which gives no evidence."""
-    return record.health is Health.RECOVERING and not record.evidence
-
-
 class Prober:
     """Schedules the probes of this node's failed tiers, and keeps a flapping tier out of service.
 
@@ -156,39 +151,47 @@ class Prober:
         state.health = record.health
         state.since_version = record.since_version
 
+        # An operator's command makes a tier RECOVERING without any evidence.
+        is_restored_by_operator = record.health is Health.RECOVERING and not record.evidence
+
         if record.admin is AdminState.OUT:  # A drained tier is not probed.
             state.phase = Phase.IN_USE
             self._forget_probes(state)
-        elif _is_in_service(record) and not is_tripped:
-            self._mark_in_service(state, now)
-        elif has_record_changed and _is_restored_by_operator(record):
-            self._restart_recovery(state, now)
-        elif state.phase is Phase.IN_USE:  # The tier has just gone out of service.
-            self._begin_recovery(state, now, jitter)
-        else:
-            # The tier was already being recovered. If it was out of service and now has a newer
-            # DOWN record, it has failed again, perhaps after a return in a map that we skipped.
-            has_new_failure = has_record_changed and record.health is Health.DOWN
-            has_failed_again = was_out_of_service and has_new_failure
-            self._continue_recovery(state, record, now, jitter, has_failed_again=has_failed_again)
 
-    def _continue_recovery(
-        self,
-        state: _TierState,
-        record: TierRecord,
-        now: float,
-        jitter: float,
-        *,
-        has_failed_again: bool,
-    ) -> None:
-        """Adjust the probing of a tier that a new tier map still shows as failed."""
-        if has_failed_again and state.success_streak > 0:
-            # Its earlier successful probes no longer count.
-            self._record_failed_probe(state, error=None, now=now, jitter=jitter)
-        elif state.phase is Phase.LATCHED and record.suspect:
-            # After too many failures, the probes stop until an operator restores the tier. But an
-            # operator cannot restore a suspect tier, which is UP in the map. So probe it again.
-            self._start_hold_down(state, now, jitter)
+        elif _is_in_service(record) and not is_tripped:
+            if state.phase is not Phase.IN_USE:  # It is back. Its next failure is a relapse.
+                state.phase = Phase.IN_USE
+                state.has_recovered = True
+                state.healthy_since = now
+                self._forget_probes(state)
+
+        elif has_record_changed and is_restored_by_operator:
+            # Forget its failures, and probe it at once.
+            state.phase = Phase.PROBING
+            state.backoff_level = 0
+            state.has_recovered = False
+            state.relapse_times.clear()
+            state.next_probe_at = now
+            self._forget_probes(state)
+
+        elif state.phase is Phase.IN_USE:
+            # It has just gone out of service. Schedule its first probe, unless it fails too often.
+            self._forget_probes(state)
+            if state.has_recovered:
+                self._count_relapse(state, now)
+            if self.phase(record.tier) is not Phase.LATCHED:
+                self._start_hold_down(state, now, jitter)
+
+        else:
+            # It was already being recovered. If it was out of service and now has a newer DOWN
+            # record, it has failed again, perhaps after a return in a map that we skipped.
+            has_new_failure = has_record_changed and record.health is Health.DOWN
+            if was_out_of_service and has_new_failure and state.success_streak > 0:
+                self._record_failed_probe(state, error=None, now=now, jitter=jitter)
+            elif state.phase is Phase.LATCHED and record.suspect:
+                # After too many failures, the probes stop until an operator restores the tier. But
+                # an operator cannot restore a suspect tier, which is UP in the map.
+                self._start_hold_down(state, now, jitter)
 
     def on_breaker_opened(self, tier: Tier, now: float) -> None:
         """Restart the wait before probing, because requests have failed in a recovering tier.
@@ -291,26 +294,18 @@ class Prober:
         if state.phase is not Phase.PROBING:
             return steps
 
-        proposal = self._proposal_after_successes(state, now)
-        if proposal is not None:
-            steps.append(proposal)
+        has_passed = self._has_passed_probes(state, now)
+        if has_passed and not self._should_wait_for_other_tiers(state, now):
+            stable_s = now - state.first_success_at
+            steps.append(ProposeRecovered(state.tier, state.success_streak, stable_s))
+        elif state.success_streak > 0 and state.health is Health.DOWN:
+            steps.append(ProposeRecovering(state.tier))
 
         # Only one probe runs at a time.
         if is_probe_due and state.probe_sent_at is None:
             state.probe_sent_at = now
             steps.append(ProbeNow(state.tier))
         return steps
-
-    def _proposal_after_successes(self, state: _TierState, now: float) -> Step | None:
-        """Return the change of health that a failed tier's successful probes justify, if any."""
-        has_passed = self._has_passed_probes(state, now)
-        if has_passed and not self._should_wait_for_other_tiers(state, now):
-            stable_s = now - state.first_success_at
-            return ProposeRecovered(state.tier, state.success_streak, stable_s)
-
-        if state.success_streak > 0 and state.health is Health.DOWN:
-            return ProposeRecovering(state.tier)
-        return None
 
     def _has_passed_probes(self, state: _TierState, now: float) -> bool:
         """Return whether enough probes in a row have succeeded, over a long enough time."""
@@ -333,32 +328,6 @@ class Prober:
             if was_restored_together and is_pending:
                 return True
         return False
-
-    def _mark_in_service(self, state: _TierState, now: float) -> None:
-        """Stop probing a tier that is in service again. Its next failure counts as a relapse."""
-        if state.phase is Phase.IN_USE:
-            return
-        state.phase = Phase.IN_USE
-        state.has_recovered = True
-        state.healthy_since = now
-        self._forget_probes(state)
-
-    def _restart_recovery(self, state: _TierState, now: float) -> None:
-        """Forget a tier's failures and probe it at once, because an operator has restored it."""
-        state.phase = Phase.PROBING
-        state.backoff_level = 0
-        state.has_recovered = False
-        state.relapse_times.clear()
-        state.next_probe_at = now
-        self._forget_probes(state)
-
-    def _begin_recovery(self, state: _TierState, now: float, jitter: float) -> None:
-        """Schedule the first probe of a tier that has just failed, unless it fails too often."""
-        self._forget_probes(state)
-        if state.has_recovered:
-            self._count_relapse(state, now)
-        if state.phase is not Phase.LATCHED:
-            self._start_hold_down(state, now, jitter)
 
     def _record_failed_probe(
         self, state: _TierState, error: str | None, now: float, jitter: float

@@ -145,25 +145,22 @@ class TierFailover:
             return
 
         # A slow disk is taken out through the map, without its circuit breaker having opened.
-        if previous is not None and _was_disk_disabled_for_slowness(previous, member):
-            self._note_slow_disk(member.tier(Tier.COLD), now)
+        if previous is not None and previous.incarnation == member.incarnation:
+            was_up = previous.disk.health is Health.UP
+            if was_up and member.disk.is_slow:
+                self._note_slow_disk(member.disk, now)
 
         for record in member.tiers:
-            self._forget_trip_if_over(record)
+            # Forget that a tier's breaker has opened, once the map has put it back in service.
+            trip = self._trips.get(record.tier)
+            if trip is not None:
+                trip.was_seen_down |= record.health is not Health.UP
+                if is_trip_over(record, trip.record, trip.was_seen_down):
+                    del self._trips[record.tier]
+
             self.prober.use_record(record, self.is_tripped(record.tier), now, jitter)
             if record.admin is not AdminState.DRAINING:
                 self._finished_drains.pop(record.tier, None)
-
-    def _forget_trip_if_over(self, record: TierRecord) -> None:
-        """Forget that a tier's breaker has opened, once the map has put it back in service."""
-        trip = self._trips.get(record.tier)
-        if trip is None:
-            return
-
-        if record.health is not Health.UP:
-            trip.was_seen_down = True
-        if is_trip_over(record, trip.record, trip.was_seen_down):
-            del self._trips[record.tier]
 
     def _note_slow_disk(self, record: TierRecord, now: float) -> None:
         """Record that the disk has worked until now, so that it keeps its entries when it returns.
@@ -286,40 +283,41 @@ class TierFailover:
         steps = self.prober.tick(now, jitter)
         tiers_to_probe = [step.tier for step in steps if isinstance(step, ProbeNow)]
 
-        proposals = _merge_recoveries(self._health_proposals(member, steps))
-        proposals += self._drain_proposals(member)
-        return tiers_to_probe, proposals
-
-    def _health_proposals(self, member: Member, steps: tuple[Step, ...]) -> list[Proposal]:
-        """Return the changes of tier health to propose to the cluster, at most one for each tier.
-
-        ``steps`` are the conclusions from the tests (probes) of this node's failed tiers.
-        """
-        proposals = self._unrecorded_failure_proposals(member)
-
-        for step in steps:
-            record = member.tier(step.tier)
-            proposal = self._proposal_for_step(record, step)
-
-            # The result of a probe normally waits until the tier's failure is in the map. But the
-            # cluster may refuse to mark a tier as failed, and mark it as suspect instead. Such a
-            # tier could never recover if the result had to wait.
-            must_wait = step.tier in proposals and not record.suspect
-            if proposal is not None and not must_wait:
-                proposals[step.tier] = proposal
-
-        return list(proposals.values())
-
-    def _unrecorded_failure_proposals(self, member: Member) -> dict[Tier, Proposal]:
-        """Propose `TierFailed` for each tier that has failed here, but is in service in the map."""
-        proposals: dict[Tier, Proposal] = {}
+        # Each tier gets at most one change of health. A tier that has failed here, but is in
+        # service in the map, gets `TierFailed`.
+        proposal_by_tier: dict[Tier, Proposal] = {}
         for tier, trip in self._trips.items():
             record = member.tier(tier)
             if record.health is Health.UP and record.admin is not AdminState.OUT:
-                proposals[tier] = self._failure_proposal(
-                    record, trip.report.kind, trip.report.evidence
+                report = trip.report
+                proposal_by_tier[tier] = self._failure_proposal(
+                    record, report.kind, report.evidence
                 )
-        return proposals
+
+        # The result of a probe normally waits until the tier's failure is in the map. But the
+        # cluster may refuse to mark a tier as failed, and mark it as suspect instead. Such a tier
+        # could never recover if the result had to wait.
+        for step in steps:
+            record = member.tier(step.tier)
+            proposal = self._proposal_for_step(record, step)
+            must_wait = step.tier in proposal_by_tier and not record.suspect
+            if proposal is not None and not must_wait:
+                proposal_by_tier[step.tier] = proposal
+        proposals = _merge_recoveries(list(proposal_by_tier.values()))
+
+        # A finished drain gets `Drained`.
+        for tier, facts in self._finished_drains.items():
+            command = Drained(
+                id="",
+                by=self._node,
+                node=self._node,
+                tiers=(tier,),
+                incarnation=member.incarnation,
+                evidence=facts,
+            )
+            key = (member.incarnation, member.tier(tier).generation)  # identifies this drain
+            proposals.append(Proposal(f"drained:{tier}", key, command))
+        return tiers_to_probe, proposals
 
     def _failure_proposal(
         self, record: TierRecord, reason: str, facts: Evidence, *, is_slow: bool = False
@@ -438,22 +436,6 @@ class TierFailover:
         record = self._member.tier(Tier.COLD)
         return [self._failure_proposal(record, reason, evidence_of_slowness(report), is_slow=True)]
 
-    def _drain_proposals(self, member: Member) -> list[Proposal]:
-        """Propose `Drained` for each tier whose drain has finished, until the map shows that."""
-        proposals = []
-        for tier, facts in self._finished_drains.items():
-            command = Drained(
-                id="",
-                by=self._node,
-                node=self._node,
-                tiers=(tier,),
-                incarnation=member.incarnation,
-                evidence=facts,
-            )
-            key = (member.incarnation, member.tier(tier).generation)  # identifies this drain
-            proposals.append(Proposal(f"drained:{tier}", key, command))
-        return proposals
-
     def pop_finished_failovers(self, tier_map: TierMap, now: float) -> list[FailoverEnded]:
         """Remove and return the failovers that have succeeded or failed since the last call."""
         finished = []
@@ -478,12 +460,6 @@ def evidence_of_slowness(report: SlowDiskReport) -> Evidence:
         figures["peers_write_slowness"] = round(report.peers_slowness.writing, 2)
         figures["peers_read_slowness"] = round(report.peers_slowness.reading, 2)
     return evidence(**figures)
-
-
-def _was_disk_disabled_for_slowness(before: Member, after: Member) -> bool:
-    """Return whether a member's disk was taken out for being slow between these two records."""
-    was_up = before.tier(Tier.COLD).health is Health.UP
-    return was_up and after.tier(Tier.COLD).is_slow and before.incarnation == after.incarnation
 
 
 def _merge_recoveries(proposals: list[Proposal]) -> list[Proposal]:
