@@ -10,7 +10,7 @@ until this node owns the slot.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import compress, repeat
 
@@ -154,14 +154,6 @@ class ReplicationReceiver(Job):
             }
             self.uncommitted.pop(invalidated_slots)
 
-    def _owner_incarnation_lookup(self) -> Callable[[int], str]:
-        """Return a function from a slot to its owner's incarnation, or "" for no owner.
-
-        `UncommittedSuffix` uses it to recognize the changes of previous owners.
-        """
-        incarnations = {member.id: member.incarnation for member in self.view.map.members}
-        return lambda slot: incarnations.get(self.replica_state.owner_of(slot), "")
-
     def use_owners(self, now: float) -> None:
         """Have slots copied again if this replica may differ from their new owner.
 
@@ -173,7 +165,10 @@ class ReplicationReceiver(Job):
         if have_holders_changed:
             self._commit_awaited_at_holder_change = self.store.ledger_index.awaited_commit
 
-        divergent_slots = self.uncommitted.mark_divergent(self._owner_incarnation_lookup())
+        incarnations = {member.id: member.incarnation for member in self.view.map.members}
+        divergent_slots = self.uncommitted.mark_divergent(
+            lambda slot: incarnations.get(state.owner_of(slot), "")
+        )
         if divergent_slots:
             state.mark_slots_divergent(divergent_slots, now)
             self.store.set_min_epochs(state.min_epochs, state.epoch)
@@ -229,7 +224,11 @@ class ReplicationReceiver(Job):
         if refusal:
             self._refused += 1
         elif OP_COPY in message.kinds:
-            rest_ms = self._charge_copies_to_budget(message, now)
+            # Charge the copied entries to the budget for background work.
+            self.unchecked_entries.note_backfill_progress(now)
+            ops = zip(message.kinds, message.sizes, strict=True)
+            sizes = [size for kind, size in ops if kind == OP_COPY]
+            rest_ms = self._throttle.spend_for_peer(estimate_work_s(sum(sizes), len(sizes)), now)
 
         # Tell the owner which of the applied changes are not on this node's disk yet.
         lag = None
@@ -276,16 +275,6 @@ class ReplicationReceiver(Job):
                 durable=ledger.durable_commit,
             )
             self.outbox.answer(source.request_to_answer, (OK, confirmed, b""))
-
-    def _charge_copies_to_budget(self, message: Replicate, now: float) -> int:
-        """Charge the entries copied in this message to the time budget for background work.
-
-        Return for how many milliseconds the owner should pause before it copies more.
-        """
-        self.unchecked_entries.note_backfill_progress(now)
-        ops = zip(message.kinds, message.sizes, strict=True)
-        sizes = [size for kind, size in ops if kind == OP_COPY]
-        return self._throttle.spend_for_peer(estimate_work_s(sum(sizes), len(sizes)), now)
 
     def may_answer(self, slots: Sequence[int], version: int) -> bool:
         """Return whether this replica may answer an owner's request for entries of these slots.
@@ -351,7 +340,9 @@ class ReplicationReceiver(Job):
         # 1. Advance our position in this owner's stream. A new epoch means a new stream.
         stream = self._sources.get(message.node)
         if stream is None or stream.epoch != message.epoch:
-            stream = self._begin_stream(message)
+            require(stream is None or stream.epoch < message.epoch, "stream epochs only rise")
+            stream = _Source(message.incarnation, message.epoch)
+            self._sources[message.node] = stream
         if message.seq != stream.applied + 1:
             raise InvariantError("a stream is applied in order, each message once")
         stream.applied = message.seq
@@ -376,7 +367,12 @@ class ReplicationReceiver(Job):
             self.peering.adopt_owner_logs(message.node, message.logs)
         batch = self._apply_ops(message, body, sent_at, now)
         if message.kept:
-            self._unhide_current_entries(message, sent_at, now)
+            # The owner has declared these entries on our disk current.
+            self.unchecked_entries.note_backfill_progress(now)
+            for keep in keeps_in(message, sent_at):
+                is_valid_slot = 0 <= keep.slot < SLOTS
+                if is_valid_slot and self.replica_state.owner_of(keep.slot) == message.node:
+                    self.comparisons.unhide_confirmed_entries(keep)
         prefix_delete = None
         if message.cleared and message.prefix:
             prefix_delete = self._apply_clear(message, now)
@@ -395,15 +391,6 @@ class ReplicationReceiver(Job):
         if message.backfilled:  # These slots have now been copied completely.
             self._finish_backfill(message, now)
         self.tiering.make_room(now)
-
-    def _begin_stream(self, message: Replicate) -> _Source:
-        """Start tracking the stream that this message opens, in place of the owner's last one."""
-        previous = self._sources.get(message.node)
-        require(previous is None or previous.epoch < message.epoch, "stream epochs only rise")
-
-        source = _Source(message.incarnation, message.epoch)
-        self._sources[message.node] = source
-        return source
 
     def _apply_clear(self, message: Replicate, now: float) -> Clear:
         """Apply a message's prefix delete to the slots that this node replicates for its sender.
@@ -426,15 +413,11 @@ class ReplicationReceiver(Job):
         self.replica_state.note_backfilled(message.node, message.backfilled, message.loss_number)
         self.store.end_checks(message.backfilled)
 
+        # Delete a previous owner's writes that the current owner never had. Otherwise this node
+        # could later take over, and serve those values.
         complete_slots = set(message.backfilled) - self.store.completeness.incomplete
-        self._forget_divergent_writes(complete_slots)
-
-    def _unhide_current_entries(self, message: Replicate, sent_at: float, now: float) -> None:
-        """Make visible the entries on this disk that their owner has declared current."""
-        self.unchecked_entries.note_backfill_progress(now)
-        for keep in keeps_in(message, sent_at):
-            if 0 <= keep.slot < SLOTS and self.replica_state.owner_of(keep.slot) == message.node:
-                self.comparisons.unhide_confirmed_entries(keep)
+        for op in self.uncommitted.pop_divergent_writes(complete_slots):
+            self.store.forget(op.key, op.slot)
 
     def _note_required_commit(self, lag: CommitLag, message: Replicate) -> None:
         """Record which disk commit will make a message's changes durable on this replica.
@@ -484,14 +467,6 @@ class ReplicationReceiver(Job):
         completed_commit = message.durable if owner_lag else math.inf
         self.uncommitted.mark_replicated(message.incarnation, message.replicated, completed_commit)
 
-    def _forget_divergent_writes(self, slots: set[int]) -> None:
-        """Delete a previous owner's writes in these slots that the current owner never had.
-
-        Otherwise this node could later take over, and serve those values.
-        """
-        for op in self.uncommitted.pop_divergent_writes(slots):
-            self.store.forget(op.key, op.slot)
-
     def _apply_ops(self, message: Replicate, body: bytes, sent_at: float, now: float) -> Batch:
         """Store a message's changes of single keys, and return them as a batch.
 
@@ -509,7 +484,9 @@ class ReplicationReceiver(Job):
 
         kinds = message.kinds  # one byte for each change: a put, a backfill's copy, a delete, ...
         if self.store.change_log.slots:  # Changes are being logged for an absent node.
-            self._log_changed_keys(kinds, batch)
+            is_changing = [kind in _CHANGING_KINDS for kind in kinds]
+            changed_keys = list(compress(batch.keys, is_changing))
+            self.store.change_log.note_keys(changed_keys, list(compress(slots, is_changing)))
 
         # A full disk may decline a backfill's copies. If ours will not, treat them as puts.
         if OP_COPY in kinds and self.intake.accepts_all(message.flags):
@@ -532,13 +509,6 @@ class ReplicationReceiver(Job):
             self._remember_results(message, batch, markers)
 
         return batch
-
-    def _log_changed_keys(self, kinds: bytes, batch: Batch) -> None:
-        """Add the keys that a message changes to the change log, for absent members."""
-        is_changing = [kind in _CHANGING_KINDS for kind in kinds]
-        changed_keys = list(compress(batch.keys, is_changing))
-        changed_slots = list(compress(batch.slots, is_changing))
-        self.store.change_log.note_keys(changed_keys, changed_slots)
 
     def _apply_one_by_one(self, kinds: bytes, batch: Batch, now: float) -> None:
         """Apply each change in a batch according to its kind (an `OpKind`)."""

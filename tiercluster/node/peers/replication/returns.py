@@ -112,31 +112,28 @@ class ReturnNotices(Job):
         When a slot is copied, the entries in a failed storage tier are skipped. Once the tier is
         back, the slot's other nodes get a notice, so that they fetch those entries.
         """
+        store = self._store
         skipped_slots = self._completeness.slots_with_unshared_entries
         if skipped_slots:
-            self._queue_notices(skipped_slots)
+            if self._view.map.old_ring and store.has_entries_out:
+                # A rebalance may move these slots away without the entries, so remember them.
+                self._skipped_in_rebalance |= skipped_slots
 
-        # Send the queued notices. One that is not acknowledged is queued again.
+            # Queue a notice once all entries are readable. That is pointless if this node is about
+            # to become the only holder of its slots.
+            me = self._view.me
+            is_taking_over = self._view.map.copies == 1 and me is not None and me.is_backfilling
+            if not (store.has_entries_out or store.is_loading or is_taking_over):
+                self._slots_to_announce |= skipped_slots.intersection(store.kept_slots)
+                self._completeness.clear_unshared_entries(tuple(skipped_slots))
+
         is_notice_due = self._slots_to_announce and now >= self._next_notice_at
         holds_slots = bool(self._replica_state.incarnation)
-        if is_notice_due and holds_slots:
-            self._next_notice_at = now + NOTICE_INTERVAL_S
-            self._announce_slots(now)
+        if not (is_notice_due and holds_slots):
+            return
+        self._next_notice_at = now + NOTICE_INTERVAL_S
 
-    def _queue_notices(self, skipped_slots: frozenset[int]) -> None:
-        """Queue a notice for slots whose copying skipped entries, once those are readable again."""
-        is_rebalancing = bool(self._view.map.old_ring)
-        is_tier_still_failed = self._store.has_entries_out
-        if is_rebalancing and is_tier_still_failed:
-            # These slots may move away without the entries, so remember them until the end.
-            self._skipped_in_rebalance |= skipped_slots
-
-        if self._can_announce:
-            self._slots_to_announce |= skipped_slots.intersection(self._store.kept_slots)
-            self._completeness.clear_unshared_entries(tuple(skipped_slots))
-
-    def _announce_slots(self, now: float) -> None:
-        """Send each affected node one notice, with the slots in which there is more to fetch."""
+        # Send each affected node one notice, with the slots in which there is more to fetch.
         slots_by_node = defaultdict[str, list[int]](list)
         for slot in sorted(self._slots_to_announce):
             for node in self._recipients_for(slot):
@@ -151,21 +148,6 @@ class ReturnNotices(Job):
         if not slots.isdisjoint(self._slots_to_announce):
             return False
         return all(slots.isdisjoint(notice_slots) for notice_slots in self._unanswered_notices)
-
-    @property
-    def _can_announce(self) -> bool:
-        """Whether all entries are readable, and it is useful for other nodes to fetch them."""
-        store = self._store
-        return not (store.has_entries_out or store.is_loading or self._is_taking_over)
-
-    @property
-    def _is_taking_over(self) -> bool:
-        """Whether this node is about to become the only holder of its slots.
-
-        It would then be pointless for their present owners to fetch its entries.
-        """
-        me = self._view.me
-        return self._view.map.copies == 1 and me is not None and me.is_backfilling
 
     def _recipients_for(self, slot: int) -> tuple[str, ...]:
         """Return whom to notify about a slot: its replicas if this node owns it, else its owner."""

@@ -177,9 +177,24 @@ class ReplicationSender(Job):
             logs: The logs of the keys that changed while a node was away, for the replicas.
         """
         self.now = now
+
+        # If this node has left or rejoined, drop all streams and fail all waiting answers.
         if incarnation != self._incarnation:
-            self._reset_for_incarnation(incarnation, now)
-        self._update_owned_slots(holders_by_slot)
+            self._answers.fail_all()
+            self._invalidate_watches(_ALL_KEYS)
+            self._streams.clear()
+            self._barriers.active.clear()
+            self._replicated_position = self._position
+            self.contact.clear(now)
+            self._incarnation = incarnation
+
+        # Work out which slots this node owns now, and their replicas.
+        previous = self.owned
+        if holders_by_slot is not previous.holders_by_slot:
+            self.owned = OwnedSlots(self._node, holders_by_slot)
+        if previous.replicas != self.owned.replicas:
+            self._invalidate_watches(_ALL_KEYS)
+            self._remember_unconfirmed(previous.replicas.keys() - self.owned.replicas.keys())
         self._members_with_disk = {
             member.id for member in tier_map.members if member.tier(Tier.COLD).is_readable
         }
@@ -201,27 +216,6 @@ class ReplicationSender(Job):
         self._update_streams(peer_incarnations, logs, now)
         self._check_invariants()
 
-    def _reset_for_incarnation(self, incarnation: str, now: float) -> None:
-        """Drop all streams and fail all waiting answers, because this node has left or rejoined."""
-        self._answers.fail_all()
-        self._invalidate_watches(_ALL_KEYS)
-        self._streams.clear()
-        self._barriers.active.clear()
-        self._replicated_position = self._position
-        self.contact.clear(now)
-        self._incarnation = incarnation
-
-    def _update_owned_slots(self, holders_by_slot: Choices) -> None:
-        """Work out from a new table of holders which slots this node owns, and their replicas."""
-        previous = self.owned
-        if holders_by_slot is not previous.holders_by_slot:
-            self.owned = OwnedSlots(self._node, holders_by_slot)
-
-        if previous.replicas != self.owned.replicas:
-            self._invalidate_watches(_ALL_KEYS)
-            lost_slots = previous.replicas.keys() - self.owned.replicas.keys()
-            self._remember_unconfirmed(lost_slots)
-
     def _update_streams(
         self, peer_incarnations: dict[str, str], logs: Sequence[SlotHistory], now: float
     ) -> None:
@@ -241,17 +235,29 @@ class ReplicationSender(Job):
 
         for node in self.owned.peers:
             if node not in self._streams:
-                self._begin_stream(node, peer_incarnations[node], now)
+                self._set_pressure(node, flags=0)
+                self._epoch += 1
+                to = peer_incarnations[node]
+                self._streams[node] = Stream(node, to, self._epoch, now, self._position)
 
         # Queue the logs before ending any stream. Otherwise:
         # 1. We end B's stream, which acknowledges a write of x that B has missed.
         # 2. We die before the other replicas have a log that lists x.
         # 3. B returns, and restores its old value of x.
         self.send_logs(logs)
-        for stream in obsolete_streams:
-            self._end_stream(stream)
 
-        self._drop_changes_of_moved_slots()
+        # Nobody waits for a node that is gone, has restarted, or no longer replicates our slots.
+        for stream in obsolete_streams:
+            self._barriers.lift(stream, applied=inf, durable=inf)
+            self._mark_replicated(stream.abandon())
+
+        # Drop the queued changes of slots that have moved away from this node or from the replica.
+        # If such a change were resent under the new map, it could overwrite a newer value. Messages
+        # keep their numbers, so the streams have no holes.
+        for node, stream in self._streams.items():
+            dropped_ops = stream.drop_moved_slots(partial(self.owned.is_replicated_by, node))
+            self._answers.confirmed(op.key for op in dropped_ops)
+
         for former_replica in self._pressure.keys() - self._streams.keys():
             self._set_pressure(former_replica, flags=0)
 
@@ -313,21 +319,6 @@ class ReplicationSender(Job):
 
             self.uncommitted.add(self._incarnation, position=0, ops=ops, clear=clear)
 
-    def _begin_stream(self, node: str, to: str, now: float) -> None:
-        """Start a stream to incarnation ``to`` of a replica."""
-        require(node not in self._streams, "a stream ends before the next one to its peer begins")
-        self._set_pressure(node, 0)
-        self._epoch += 1
-        self._streams[node] = Stream(node, to, self._epoch, now, self._position)
-
-    def _end_stream(self, stream: Stream) -> None:
-        """End the stream to a node, and stop waiting for its confirmations.
-
-        That is safe because the node is gone, has restarted, or no longer replicates our slots.
-        """
-        self._barriers.lift(stream, applied=inf, durable=inf)
-        self._mark_replicated(stream.abandon())
-
     def _fail_answers_for_moved_keys(self, is_same_ring: bool) -> None:
         """Fail the responses that wait for replication of keys that this node no longer owns.
 
@@ -342,17 +333,6 @@ class ReplicationSender(Job):
             return not is_same_ring
 
         self._answers.fail_matching(has_moved)
-
-    def _drop_changes_of_moved_slots(self) -> None:
-        """Drop the queued changes of slots that have moved away from this node or from the replica.
-
-        If such a change were resent under the new map, it could overwrite a newer value. Messages
-        keep their numbers, so the streams have no holes.
-        """
-        for node, stream in self._streams.items():
-            is_replicated = partial(self.owned.is_replicated_by, node)
-            dropped_ops = stream.drop_moved_slots(is_replicated)
-            self._answers.confirmed(op.key for op in dropped_ops)
 
     # --- what the replicas have -----------------------------------------------------------------
 

@@ -24,7 +24,7 @@ that depend on it wait or fail meanwhile.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
@@ -78,7 +78,6 @@ from .batches import (
     Commit,
     Committed,
     FoundLedger,
-    Removed,
     SlotRows,
 )
 from .ledger_table import MAX_LAG_BYTES, MAX_PENDING_BYTES
@@ -496,18 +495,16 @@ class LedgerWriter(Job):
         else:
             return False
 
+        # Queue the answer until that commit, unless too many answers are waiting already.
         _, _, body = answer
-        self._hold(_HeldAnswer(origin, answer, commit, is_for_safety, wait_until, len(body)))
-        return True
-
-    def _hold(self, held_answer: _HeldAnswer) -> None:
-        """Queue an answer until its commit, unless too many answers are waiting already."""
-        held_answer.origin.has_awaited_ledger = True
+        held_answer = _HeldAnswer(origin, answer, commit, is_for_safety, wait_until, len(body))
+        origin.has_awaited_ledger = True
         if len(self._held_answers) < MAX_HELD and self._held_bytes < MAX_HELD_BYTES:
             self._held_answers.append(held_answer)
             self._held_bytes += held_answer.size_bytes
         else:
             self._stop_holding(held_answer)
+        return True
 
     def _needed_commit(self, origin: Origin) -> int:
         """Return the commit that makes the changes of the request's keys durable; 0 if they are."""
@@ -605,38 +602,26 @@ class LedgerWriter(Job):
             self._enforce_limits()
 
         may_use_disk = not (self.is_starting() or self._is_stopped)
-        self._open_or_close(takes_rows=may_use_disk and self._rules.takes_rows)
+        table.set_open(is_open=may_use_disk and self._rules.takes_rows)
+        if self.commits > 0 and not table.is_open:
+            self._commits_at_last_outage = self.commits
         if not table.is_used:
             return
 
-        if table.unpersisted_keys:
-            self._retry_unpersisted(now)
+        # Go on with the persistent entries that the ledger could not take at first.
+        if table.unpersisted_keys and not self._is_fetching and now >= self._fetch_at:
+            if table.is_open:
+                self._fetch_unpersisted(now)
+            else:
+                self._prune_unpersisted(now)
+
         if self._held_answers:
             self._release_answers(now)
-        if may_use_disk and not self._must_delay_next_command(now):
-            self._send_next_command(now)
 
-    def _open_or_close(self, *, takes_rows: bool) -> None:
-        """Open or close the ledger for new rows, and take note of an outage."""
-        self._table.set_open(is_open=takes_rows)
-        has_worked_before = self.commits > 0
-        if has_worked_before and not self._table.is_open:
-            self._commits_at_last_outage = self.commits
-
-    def _retry_unpersisted(self, now: float) -> None:
-        """Go on with the persistent entries that the ledger could not take at first."""
-        if self._is_fetching or now < self._fetch_at:
-            return
-        if self._table.is_open:
-            self._fetch_unpersisted(now)
-        else:
-            self._prune_unpersisted(now)
-
-    def _must_delay_next_command(self, now: float) -> bool:
-        if self._is_command_running or now < self._pause_until:
-            return True
         # After discarding a ledger, wait until the cluster has recorded that it is invalid.
-        return self._table.discarded_rows is not None
+        is_waiting = self._is_command_running or now < self._pause_until
+        if may_use_disk and not is_waiting and table.discarded_rows is None:
+            self._send_next_command(now)
 
     def _send_next_command(self, now: float) -> None:
         """Give the disk its next command, if one is due: a commit, or a load of the index.
@@ -695,11 +680,7 @@ class LedgerWriter(Job):
             self.store.abandon_ledger()
             table.renumber_rows()
 
-        self._stop_waiting_if_untrusted()
-
-    def _stop_waiting_if_untrusted(self) -> None:
-        """Forget the changes that wait for a commit, if no restart would trust the ledger."""
-        table = self._table
+        # Forget the changes that wait for a commit, if no restart would trust the ledger.
         is_waiting_for_commit = (
             table.discarded_rows
             or table.dirty_keys
@@ -975,21 +956,15 @@ class LedgerWriter(Job):
             if is_same_ledger and isinstance(outcome, Failure):
                 self._handle_failure(outcome, operation, now)
             elif is_same_ledger and isinstance(outcome, ColdLedgerDone):
-                self._handle_result(outcome, commit_number, now)
+                result = cbor2.loads(outcome.data)
+                if commit_number is not None:
+                    self._handle_committed(commit_number, Committed(*result), now)
+                else:
+                    for slot_rows in result:
+                        table.add_loaded_slot(SlotRows(*slot_rows))
             self.tick(now)
 
         self.cold_queue.submit(command, finish, now, inf)
-
-    def _handle_result(
-        self, outcome: ColdLedgerDone, commit_number: int | None, now: float
-    ) -> None:
-        """Decode and apply the result of a commit, or of a load if ``commit_number`` is None."""
-        result = cbor2.loads(outcome.data)
-        if commit_number is not None:
-            self._handle_committed(commit_number, Committed(*result), now)
-            return
-        for slot_rows in result:
-            self._table.add_loaded_slot(SlotRows(*slot_rows))
 
     def _handle_failure(self, failure: Failure, operation: FailedOperation, now: float) -> None:
         """Pause after a failed commit or load, and take the disk out of service if it is broken."""
@@ -1035,41 +1010,22 @@ class LedgerWriter(Job):
         self.on_settled()
         self.store.parts.note_records_committed(commit_number)
 
-        self._handle_evicted_rows(result, extra_copy_ids, now)
-        self._handle_swept_rows(result.swept, now)
-
-    def _handle_evicted_rows(
-        self, result: Committed, extra_copy_ids: Container[int], now: float
-    ) -> None:
-        """Apply a commit's evictions in memory, and report the keys of the evicted entries.
-
-        ``extra_copy_ids`` has the rows that this node stored only in place of an absent node.
-        """
         # Rows and large values share one order of eviction, which must follow the disk's.
         self._budget.ranking.age(result.clock)
         self._budget.ranking.note_lowest_row(Rank(*result.lowest))
 
-        evicted_keys: list[tuple[bytes, int]] = []
+        evicted_keys: list[tuple[bytes, int]] = []  # each with its slot
         for row_id, key_hash, key in result.evicted:
             is_extra_copy = row_id in extra_copy_ids
-            should_report = self._handle_evicted_row(
-                row_id, key_hash, key, now, is_extra_copy=is_extra_copy
-            )
-            if should_report:
-                slot = row_id >> ROW_BITS
-                evicted_keys.append((key, slot))
+            if self._handle_evicted_row(row_id, key_hash, key, now, is_extra_copy=is_extra_copy):
+                evicted_keys.append((key, row_id >> ROW_BITS))
         self.on_evicted(evicted_keys)
 
-    def _handle_swept_rows(self, swept_rows: Removed, now: float) -> None:
-        """Drop from the index the rows that the disk has deleted as expired or hidden.
-
-        The slot's owner may have confirmed such a row while the commit was under way. A live entry
-        is then lost, and its slot must be copied again.
-        """
-        for row_id, key_hash, _ in swept_rows:
-            expires, _ = self._table.note_removed_by_disk(row_id, key_hash)
-            was_live = expires > now
-            if was_live:
+        # The slot's owner may have confirmed a swept row while the commit was under way. A live
+        # entry is then lost, and its slot must be copied again.
+        for row_id, key_hash, _ in result.swept:
+            expires, _ = table.note_removed_by_disk(row_id, key_hash)
+            if expires > now:
                 self.store.completeness.mark_incomplete((row_id >> ROW_BITS,))
 
     def _handle_evicted_row(
