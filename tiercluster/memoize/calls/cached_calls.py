@@ -719,7 +719,13 @@ class CachedCalls:
 
         may_have_other_keys = can_key_change(call)
         if delete_other_versions or may_have_other_keys:
-            yield from self._delete_other_keys(call)
+            # Delete all keys for these arguments, except the current one. Otherwise:
+            # 1. A slow caller misses, claims its key, and reads the old data.
+            # 2. The data changes, and the user refreshes the call.
+            # 3. The slow caller stores its outdated result, and later calls get that.
+            # Overwriting or deleting a key ends the slow caller's claim. Usually it has the same
+            # key as we do. But a key can depend on files or imports, which may have changed since.
+            yield from self._delete_all_versions(call.group_prefix, except_key=call.key)
         else:
             yield from self._delete_kept_results([call])
         yield from self._invalidate_under_former_names(call.args, call.kwargs)
@@ -732,21 +738,6 @@ class CachedCalls:
         if may_have_other_keys and outcome.status is not Status.STORED:
             yield from self._delete_all_versions(arguments_prefix)
         return outcome.value
-
-    def _delete_other_keys(self, call: Call) -> Procedure[None]:
-        """Before a refresh, delete all keys for the call's arguments, except its current one.
-
-        That also prevents this race:
-
-        1. A slow caller misses, claims its key, and reads the old data.
-        2. The data changes, and the user refreshes the call.
-        3. The slow caller stores its outdated result, and later calls get that.
-
-        Overwriting or deleting a key ends the slow caller's claim, so that it cannot store. Usually
-        it has the same key as we do. But a key can also depend on files or imports, which may have
-        changed in between.
-        """
-        yield from self._delete_all_versions(call.group_prefix, except_key=call.key)
 
     def _delete_unreplaced(
         self, calls: Sequence[Call], outcomes: Sequence[Outcome]
@@ -766,23 +757,19 @@ class CachedCalls:
         ]
 
         # Other cached functions may have used the old results, and must be invalidated as well.
-        call_ids = _ids_to_invalidate_after_refresh(calls)
+        # But if a cached ``report()`` itself refreshes ``price()``, that would invalidate the very
+        # report that is being computed.
+        call_ids = []
+        if current_inheritance() is None:
+            call_ids = [call.group_prefix or call.key for call in calls]
 
         if unreplaced_keys:
             # These calls will now miss, so use `_delete_keys`, which records why for `explain`.
             yield from self._delete_keys(unreplaced_keys + other_variant_keys, call_ids)
-        else:
-            yield from self._delete_without_recording(other_variant_keys, call_ids)
+            return
 
-    def _delete_without_recording(
-        self, keys: Sequence[Key], call_ids: Sequence[Key]
-    ) -> Procedure[None]:
-        """Delete keys whose calls will still hit, so that `explain` needs no record of it.
-
-        The results that have used the calls in ``call_ids`` are invalidated too.
-        """
-        if keys:
-            yield from self._api.errors.or_recompute(self._api.delete_many(keys))
+        if other_variant_keys:
+            yield from self._api.errors.or_recompute(self._api.delete_many(other_variant_keys))
         if call_ids:
             invalidate_callers = self._call_tags.invalidate(self._api, call_ids)
             yield from self._api.errors.or_recompute(invalidate_callers)
@@ -852,17 +839,9 @@ class CachedCalls:
             older_than: How long a version must have been unused, as in ``"30d"``.
             is_dry: Only count the results, without deleting them.
         """
-        min_unused_seconds = period("older_than", older_than)
-        count = yield from self._prune_under_current_name(min_unused_seconds, is_dry=is_dry)
-
-        former_names = yield from self._former_names.find()
-        for former_function in self._as_previously_named(former_names):
-            count += yield from former_function.prune(older_than, is_dry=is_dry)
-        return count
-
-    def _prune_under_current_name(self, min_unused_s: float, *, is_dry: bool) -> Procedure[int]:
-        """Delete the results of code versions unused for this long, and return their number."""
         from tiercluster.memoize.catalog.pruning import Pruning  # noqa: PLC0415
+
+        min_unused_s = period("older_than", older_than)
 
         # Hits are reported with a delay. Send them now, or a version in use might look unused.
         yield from self._hits.report(self._api.options.timeout)
@@ -873,6 +852,10 @@ class CachedCalls:
 
         # Pruning may have deleted the description of our version. Have it stored again.
         self._catalog.forget_version()
+
+        former_names = yield from self._former_names.find()
+        for former_function in self._as_previously_named(former_names):
+            count += yield from former_function.prune(older_than, is_dry=is_dry)
         return count
 
     def clear(self) -> Procedure[None]:
@@ -1198,16 +1181,3 @@ def _fail_instead_of_running(step: Compute) -> Procedure[Any]:
 
 def why_uncached(error: TierclusterError) -> str:
     return error.why if isinstance(error, NoKey) else str(error)
-
-
-def _ids_to_invalidate_after_refresh(calls: Sequence[Call]) -> list[Key]:
-    """Identify the refreshed calls, so that the cached results which used them can be invalidated.
-
-    If a cached ``report()`` has used an old result of ``price()``, the report is outdated too. But
-    if ``report()`` itself makes the refresh, that would invalidate the very report that is being
-    computed. The list is then empty.
-    """
-    is_inside_cached_function = current_inheritance() is not None
-    if is_inside_cached_function:
-        return []
-    return [call.group_prefix or call.key for call in calls]
