@@ -70,7 +70,7 @@ class Patience(IntEnum):
     NONE = 0  # Never wait.
     ONCE = 1  # Wait, unless an earlier call has already waited without success.
     ALWAYS = 2
-    COSTLY = 3  # Also wait for a node that is short of CPU time, since a failure means recomputing.
+    COSTLY = 3  # Even a write waits for a node that is short of CPU time, to avoid recomputing.
 
 
 class Operation:

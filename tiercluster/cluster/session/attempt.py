@@ -69,7 +69,8 @@ MAX_ASKED = 64  # subcalls of a call that one node has not answered; the others 
 MAX_RESTARTS = 3  # after more restarts of a subcall, its progress no longer extends the deadline
 MAX_SLOW_TRIES = 16  # the same limit, for all requests of a subcall
 MAX_REFUSED_S = 20.0  # the same limit in seconds, for a call that a busy node keeps refusing
-MAX_STARVED_S = 3.0  # how late a node that is short of CPU time may be for a costly call
+MAX_STARVED_S = 3.0  # how late a node that is short of CPU time may be
+MAX_STARVED_TIMEOUTS = 3  # the same for a plain read, in multiples of its timeout
 BACKOFF_S = 0.004
 MAX_BACKOFF_S = 0.06
 SILENCE_S = 0.15  # the shortest wait before a request is repeated; doubles each time
@@ -191,6 +192,20 @@ class Attempt:
     @property
     def _is_costly(self) -> bool:
         return self.operation.patience is Patience.COSTLY
+
+    @property
+    def starved_wait_s(self) -> float:
+        """For how long the call takes a node's heartbeats as progress; 0 if it does not.
+
+        A node that is short of CPU time sends nothing else. Waiting for it is better than to
+        recompute a value, or than to raise from a read, which can safely be repeated.
+        """
+        operation = self.operation
+        if self._is_costly:
+            return MAX_STARVED_S
+        if operation.patience >= Patience.ONCE and not operation.is_write:
+            return min(MAX_STARVED_TIMEOUTS * self._timeout_s, MAX_STARVED_S)
+        return 0.0
 
     def fail(self, error: TierclusterError) -> None:
         """Fail the call with this error, unless it has failed already."""

@@ -46,7 +46,6 @@ from tiercluster.errors import (
     Unavailable,
     with_cause,
 )
-from tiercluster.operations.operations import Patience
 from tiercluster.tiermap import (
     Member,
     NodeState,
@@ -58,7 +57,6 @@ from tiercluster.tiermap import (
 from .attempt import (
     MAX_RESTARTS,
     MAX_SLOW_TRIES,
-    MAX_STARVED_S,
     SILENCE_S,
     Attempt,
     Pace,
@@ -782,8 +780,13 @@ class Members:
         progress_times = [link.pulse.shaken_at for link in relevant_links]
         if _is_within_retry_limits(attempt):
             progress_times += [link.pulse.progress_at for link in ready_links]
-        if attempt.operation.patience is Patience.COSTLY:
-            progress_times += _sign_of_life_times(attempt, needed_links)
+        if attempt.starved_wait_s:
+            # A node that is short of CPU time also answers greetings late, so its link need not be
+            # ready. It must only have connected at least once.
+            latest_allowed = attempt.told_to_wait_at + attempt.starved_wait_s
+            for link in needed_links:
+                if link is not None and link.epoch:
+                    progress_times.append(min(link.pulse.heard_at, latest_allowed))
 
         # Until these times, a silence is no reason to resend.
         quiet_times = [link.pulse.quiet_at for link in ready_links]
@@ -988,21 +991,6 @@ def _is_within_retry_limits(attempt: Attempt) -> bool:
         subcall.restarts <= MAX_RESTARTS and subcall.tries <= MAX_SLOW_TRIES
         for subcall in attempt.subcalls
     )
-
-
-def _sign_of_life_times(attempt: Attempt, links: list[Link | None]) -> list[float]:
-    """Return when each link last received any byte, even a heartbeat, up to MAX_STARVED_S of wait.
-
-    This counts as progress if failing the call would mean recomputing a value: it is then better to
-    wait for a node that is short of CPU time. Such a node also answers greetings late, so a link
-    need not be ready. It must only have connected at least once (`Link.epoch`).
-    """
-    latest_allowed = attempt.told_to_wait_at + MAX_STARVED_S
-    return [
-        min(link.pulse.heard_at, latest_allowed)
-        for link in links
-        if link is not None and link.epoch
-    ]
 
 
 def _read_map(data: bytes) -> TierMap:

@@ -780,7 +780,7 @@ class Session:
         has_slow_link = bool(attempts) and self.members.is_any_slow(now)
         for attempt in attempts:
             is_overdue = now >= attempt.deadline
-            if has_slow_link or (is_overdue and attempt.operation.patience is Patience.COSTLY):
+            if has_slow_link or (is_overdue and attempt.starved_wait_s):
                 # Extend the call's deadline if its connections are still making progress.
                 attempt.allow(self.members.measure_pace(attempt), now)
             if not attempt.is_done:

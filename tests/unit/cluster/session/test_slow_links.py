@@ -334,13 +334,23 @@ def test_a_costly_write_is_repeated_only_on_a_new_connection() -> None:
 
 
 @pytest.mark.parametrize(
-    ("patience", "waited_s"), [(Patience.ALWAYS, 1.0), (Patience.COSTLY, MAX_STARVED_S + 1.0)]
+    ("patience", "is_write", "waited_s"),
+    [
+        (Patience.COSTLY, True, MAX_STARVED_S + 1.0),
+        (Patience.COSTLY, False, MAX_STARVED_S + 1.0),
+        (Patience.ONCE, False, MAX_STARVED_S + 1.0),
+        (Patience.ALWAYS, False, MAX_STARVED_S + 1.0),
+        (Patience.ALWAYS, True, 1.0),
+        (Patience.HURRIED, False, 1.0),
+    ],
 )
-def test_heartbeats_keep_only_a_costly_call_waiting(patience: Patience, waited_s: float) -> None:
+def test_heartbeats_keep_a_costly_call_waiting_and_a_read_that_would_raise(
+    patience: Patience, is_write: bool, waited_s: float
+) -> None:
     world = SessionOnSlowLink()
-    read = GetOp((b"\0k",))
-    read.patience = patience
-    call = world.begin(read)
+    operation = store(b"small") if is_write else GetOp((b"\0k",))
+    operation.patience = patience
+    call = world.begin(operation)
     while not call.is_done:
         world.link.pulse.heard_at = world.now
         world.passes(0.1)
