@@ -66,7 +66,7 @@ from .outcomes import Outcome, Status
 from .overlap import Overlap
 from .payoff import NOTICEABLE_CHECK_S
 from .results import CacheFill, RunResults, Storable
-from .runs import Run, begin_run
+from .runs import begin_run
 from .single_flight import LockState
 
 MAX_BATCH_SIZE: Final = 10_000
@@ -92,24 +92,12 @@ class _BatchKeys(NamedTuple):
     item_calls: list[Call]
 
 
-class TimedResult(NamedTuple):
-    """What a function has returned, and how long it ran.
-
-    Attributes:
-        busy_s: The time that it would take on an idle machine; None if it mostly waited.
-    """
-
-    value: Any
-    cost_s: float
-    busy_s: float | None
-
-
 class _Lookup(NamedTuple):
     """The cache keys of a batch, and the item results that are cached under them."""
 
     shared_call: Call
     item_calls: list[Call]
-    cached_item_results: dict[Key, ItemResult]
+    cached: dict[Key, ItemResult]
 
     @property
     def keys(self) -> list[Key]:
@@ -119,20 +107,13 @@ class _Lookup(NamedTuple):
         """Map each key that has missed to the index of the first item that has this key."""
         indexes: dict[Key, int] = {}
         for index, key in enumerate(self.keys):
-            if key not in self.cached_item_results:
+            if key not in self.cached:
                 indexes.setdefault(key, index)
         return indexes
 
     def select(self, indexes: Sequence[int]) -> _BatchKeys:
         """Return the keys of the items at these indexes."""
         return _BatchKeys(self.shared_call, [self.item_calls[index] for index in indexes])
-
-
-class _ItemResultSettings(NamedTuple):
-    """How all item results of one batch are stored."""
-
-    has_record: bool
-    persist: bool | None
 
 
 class _ItemResultKind(NamedTuple):
@@ -357,31 +338,19 @@ class BatchedCalls(CachedCalls):
         self._parameters = BatchParameters(
             function, self._keys.name, split=batching.split, shared=batching.shared
         )
-        self._reject_options_on_items()
 
-    def _reject_options_on_items(self) -> None:
-        """Raise ValueError if ``ignore=`` or ``depends_on=`` refers to the list of items.
-
-        Ignoring the items would give them all the same key. The functions in ``depends_on=`` are
-        called once for the whole list, so they cannot take any argument that differs by item.
-        """
-        misused_names = self._per_item_arguments_in_depends_on()
-        if self._parameters.items_name in self._caching.ignore:
-            misused_names.append(self._parameters.items_name)
-
+        # Ignoring the items would give them all the same key. The functions in ``depends_on=`` are
+        # called once for the whole list, so they cannot take any argument that differs by item.
+        items_name = self._parameters.items_name
+        misused_names = [items_name] if items_name in caching.ignore else []
+        if self.tracking.depends_on:
+            used_names = self.tracking.depends_on.arguments
+            misused_names += [name for name in (items_name, *batching.split) if name in used_names]
         if misused_names:
             raise ValueError(
                 f"ignore= and depends_on= cannot use {min(misused_names)!r}, because that "
                 "argument has a value for each item; use hash_by= to choose what identifies an item"
             )
-
-    def _per_item_arguments_in_depends_on(self) -> list[str]:
-        """Name the arguments that ``depends_on=`` uses, and that have a value for each item."""
-        depends_on = self.tracking.depends_on
-        if not depends_on:
-            return []
-        per_item_names = (self._parameters.items_name, *self._batching.split)
-        return [name for name in per_item_names if name in depends_on.arguments]
 
     # --- the operations of `CachedCalls` ----------------------------------------------------------
 
@@ -422,49 +391,40 @@ class BatchedCalls(CachedCalls):
         """
         batch = self._parameters.parse(args, kwargs)
         scheme = self._keys.scheme
-        if isinstance(scheme, DefaultKeys):
-            return (yield from self._delete_items_of_all_versions(scheme, batch))
-        return (yield from self._delete_items_with_custom_keys(batch))
+        has_deleted = False
 
-    def _delete_items_of_all_versions(self, scheme: DefaultKeys, batch: Batch) -> Procedure[bool]:
-        """Delete each item's results for every version of the code; True if there were any."""
+        if not isinstance(scheme, DefaultKeys):  # With ``key=``, each item has one result.
+            keys = []
+            for item_args, item_kwargs in batch.arguments_per_item():
+                try:
+                    keys.append(self._keys.key(item_args, item_kwargs))
+                except NoKey:  # The item has no result, but its callers may have one.
+                    yield from super()._delete_results(item_args, item_kwargs)
+            for chunk in claims.in_chunks(list(dict.fromkeys(keys))):
+                has_deleted |= yield from self._delete_keys(chunk, call_ids=chunk)
+            return has_deleted
+
+        # Otherwise an item has a result for each version of the code, all under one prefix. Delete
+        # as many of those groups as possible in bulk.
         prefixes = yield from self._try_deriving_key(self._item_key_prefixes(scheme, batch))
         distinct_prefixes = list(dict.fromkeys(prefixes or ()))
-
         in_bulk = yield from scans.delete_groups_by_name(self._api, distinct_prefixes)
-        for keys in claims.in_chunks(in_bulk.keys):
-            yield from self._catalog.invalidate(keys)
+        for bulk_keys in claims.in_chunks(in_bulk.keys):
+            yield from self._catalog.invalidate(bulk_keys)
+            has_deleted = True
 
-        has_deleted = bool(in_bulk.keys)
-        for chunk in claims.in_chunks(distinct_prefixes):
-            has_deleted |= yield from self._delete_by_prefixes(chunk, finished=in_bulk.finished)
+        # Delete the other groups one by one, and invalidate the results that have used any item.
+        for some_prefixes in claims.in_chunks(distinct_prefixes):
+            deleted_keys: list[str] = []
+            unfinished = [prefix for prefix in some_prefixes if prefix not in in_bulk.finished]
+            delete_results = self._delete_each_prefix(unfinished, on_deleted=deleted_keys.extend)
+            delete_all = self._call_tags.invalidate_after(self._api, delete_results, some_prefixes)
+            yield from self._api.errors.or_miss(delete_all, fallback=None)
+
+            # Record the deletion, so that `explain` can give it as the reason for the next miss.
+            yield from self._catalog.invalidate(deleted_keys)
+            has_deleted |= bool(deleted_keys)
         return has_deleted
-
-    def _delete_items_with_custom_keys(self, batch: Batch) -> Procedure[bool]:
-        """Delete the one result that each item has with ``key=``; True if there were any."""
-        keys = yield from self._custom_keys(batch)
-
-        has_deleted = False
-        for chunk in claims.in_chunks(keys):
-            has_deleted |= yield from self._delete_keys(chunk, call_ids=chunk)
-        return has_deleted
-
-    def _delete_by_prefixes(self, prefixes: Sequence[str], finished: set[str]) -> Procedure[bool]:
-        """Delete all results with these key prefixes, and return whether there were any.
-
-        For the prefixes that are ``finished``, only the callers' results are left to invalidate.
-        """
-        deleted_keys: list[str] = []
-        unfinished = [prefix for prefix in prefixes if prefix not in finished]
-        delete_results = self._delete_each_prefix(unfinished, on_deleted=deleted_keys.extend)
-
-        # Other cached functions may have used these results, so invalidate their results as well.
-        delete_all = self._call_tags.invalidate_after(self._api, delete_results, prefixes)
-        yield from self._api.errors.or_miss(delete_all, fallback=None)
-
-        # Record the deletion, so that `explain` can give it as the reason for the next miss.
-        yield from self._catalog.invalidate(deleted_keys)
-        return bool(deleted_keys)
 
     def _delete_each_prefix(
         self, prefixes: Sequence[str], on_deleted: Callable[[list[str]], None]
@@ -488,16 +448,6 @@ class BatchedCalls(CachedCalls):
         if last_error is not None:
             raise last_error
 
-    def _custom_keys(self, batch: Batch) -> Procedure[list[Key]]:
-        """Return the distinct keys that ``key=`` gives the items. An item may have none."""
-        keys = []
-        for args, kwargs in batch.arguments_per_item():
-            try:
-                keys.append(self._keys.key(args, kwargs))
-            except NoKey:  # The item has no result, but its callers may have one.
-                yield from super()._delete_results(args, kwargs)
-        return list(dict.fromkeys(keys))
-
     def key_for(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Key:
         batch = self._parameters.parse(args, kwargs)
         if len(batch.items) != 1:
@@ -519,24 +469,43 @@ class BatchedCalls(CachedCalls):
         except (UncheckableInput, SerializationError) as error:
             return self._explainer.explanation("bypassed", why_uncached(error))
 
-        return (yield from self._explain_items(batch, keys))
+        # Find each item's result. A script may have stored some before its project was renamed.
+        item_calls = keys.item_calls
+        hits: list[Hit | None] = [None] * len(item_calls)
+        yield from self._find_remaining_hits(item_calls, hits)
+        for former in (yield from self._find_under_former_names()):
+            former_keys = yield from former._derive_keys(batch)
+            yield from former._find_remaining_hits(former_keys.item_calls, hits)
 
-    def _explain_items(self, batch: Batch, keys: _BatchKeys) -> Procedure[Explanation]:
-        """Look for each item's stored result, and explain the hits or else the first miss."""
-        hits = yield from self._find_hits(batch, keys.item_calls)
         missing_indexes = [index for index, hit in enumerate(hits) if hit is None]
-        if missing_indexes:
-            return (yield from self._explain_misses(batch, keys, missing_indexes))
+        if not missing_indexes:
+            values = yield from self._read_values(item_calls)
+            unusable_count = len(values) - len(neighbours.select_usable(values))
+            if unusable_count:
+                detail = f"{unusable_count} of the rows may depend on items that this call lacks"
+                return self._explainer.explanation("changed", detail)
 
-        values = yield from self._read_values(keys.item_calls)
-        unusable_count = len(values) - len(neighbours.select_usable(values))
-        if unusable_count:
-            detail = f"{unusable_count} of the rows may depend on items that this call lacks"
-            return self._explainer.explanation("changed", detail)
+            all_hits = [hit for hit in hits if hit is not None]
+            hit = self._explainer.explain_hits(all_hits, f"{len(hits)} of {len(hits)} items")
+            return replace(hit, inputs=list_inputs(item_calls[0], all_hits[0].trace))
 
-        all_hits = [hit for hit in hits if hit is not None]
-        explanation = self._explainer.explain_hits(all_hits, f"{len(hits)} of {len(hits)} items")
-        return replace(explanation, inputs=list_inputs(keys.item_calls[0], all_hits[0].trace))
+        # A real call would first import the modules that the function imports in its body. Their
+        # code is part of the keys, so the items might then hit.
+        first_batch = [item_calls[index] for index in missing_indexes[: self._batching.batch_size]]
+        have_keys_changed = yield from self._repeat_batch_imports(keys.shared_call, first_batch)
+        if have_keys_changed:
+            return (yield from self._explain(*batch.arguments()))
+
+        # Explain the first miss, and say how many there are.
+        call = first_batch[0]
+        miss = yield from self._explainer.explain_miss(call)
+        summary = (
+            f"{len(missing_indexes)} of {len(item_calls)} items miss, "
+            f"the first at index {missing_indexes[0]}"
+        )
+        detail = f"{miss.detail}; {summary}" if miss.detail else summary
+        miss = replace(miss, detail=detail, inputs=list_inputs(call, packed_trace=b""))
+        return (yield from self._with_keep_command(miss, call))
 
     def _why_not_split(self, batch: Batch) -> str | None:
         if not batch.items:
@@ -545,17 +514,6 @@ class BatchedCalls(CachedCalls):
         if ambiguous_names:
             return f"{ambiguous_names[0]} is in neither split= nor shared="
         return None
-
-    def _find_hits(self, batch: Batch, item_calls: list[Call]) -> Procedure[list[Hit | None]]:
-        """Return the stored result that each item would get, or None if it would miss."""
-        hits: list[Hit | None] = [None] * len(item_calls)
-        yield from self._find_remaining_hits(item_calls, hits)
-
-        # A script may have stored some of the results before its project was renamed.
-        for former in (yield from self._find_under_former_names()):
-            former_keys = yield from former._derive_keys(batch)
-            yield from former._find_remaining_hits(former_keys.item_calls, hits)
-        return hits
 
     def _find_remaining_hits(
         self, item_calls: list[Call], hits: list[Hit | None]
@@ -571,33 +529,6 @@ class BatchedCalls(CachedCalls):
                 if hits[index] is None:
                     hits[index] = yield from self._explainer.find_hit(candidate)
 
-    def _explain_misses(
-        self, batch: Batch, keys: _BatchKeys, missing_indexes: list[int]
-    ) -> Procedure[Explanation]:
-        """Explain the first of the items that would miss, and say how many there are."""
-        missing_calls = [keys.item_calls[index] for index in missing_indexes]
-
-        # A real call would first import the modules that the function imports in its body. Their
-        # code is part of the keys, so the items might then hit.
-        first_batch = missing_calls[: self._batching.batch_size]
-        have_keys_changed = yield from self._repeat_batch_imports(keys.shared_call, first_batch)
-        if have_keys_changed:
-            args, kwargs = batch.arguments()
-            return (yield from self._explain(args, kwargs))
-
-        summary = (
-            f"{len(missing_calls)} of {len(keys.item_calls)} items miss, "
-            f"the first at index {missing_indexes[0]}"
-        )
-        return (yield from self._explain_item_miss(missing_calls[0], summary))
-
-    def _explain_item_miss(self, call: Call, summary: str) -> Procedure[Explanation]:
-        """Explain why one item would miss, and append a summary of the whole batch."""
-        explanation = yield from self._explainer.explain_miss(call)
-        detail = f"{explanation.detail}; {summary}" if explanation.detail else summary
-        miss = replace(explanation, detail=detail, inputs=list_inputs(call, packed_trace=b""))
-        return (yield from self._with_keep_command(miss, call))
-
     # --- keys -------------------------------------------------------------------------------------
 
     def _derive_keys(
@@ -612,35 +543,24 @@ class BatchedCalls(CachedCalls):
             batch: The arguments of the call.
             earlier: The keys that these items had before. They are reused if nothing has changed.
         """
-        shared_call = yield from self._derive_shared_call_cooperatively(batch)
-        item_calls = yield from self._reuse_or_derive_item_calls(batch, shared_call, earlier)
-        return _BatchKeys(shared_call, item_calls)
-
-    def _derive_shared_call_cooperatively(self, batch: Batch) -> Procedure[Call]:
-        """Hash what all items share. If that was slow the last time, let other tasks run first."""
-        if self._payoff.has_slow_keys:
+        if self._payoff.has_slow_keys:  # let other tasks run before hashing blocks them
             yield from yield_to_event_loop()
         shared_call = self._derive_shared_call(batch)
         self._payoff.has_slow_keys = shared_call.check_s > NOTICEABLE_CHECK_S
-        return shared_call
 
-    def _reuse_or_derive_item_calls(
-        self, batch: Batch, shared_call: Call, earlier: _BatchKeys | None
-    ) -> Procedure[list[Call]]:
-        """Return a call with a key for each item, reusing the ``earlier`` ones if still valid."""
         scheme = self._keys.scheme
+        derive_item_calls = partial(self._derive_item_calls, batch, shared_call, torch_mode())
         if not isinstance(scheme, DefaultKeys):  # The user makes the keys, through ``key=``.
-            return self._derive_item_calls(batch, shared_call, torch_mode())
+            return _BatchKeys(shared_call, derive_item_calls())
 
         if earlier is not None:
             items = batch.values_to_hash(self.tracking.ignored)
             if scheme.are_item_keys_current(earlier.shared_call, shared_call, items):
-                return earlier.item_calls
+                return _BatchKeys(shared_call, earlier.item_calls)
 
         # Hashing an item that is a path reads its file, which an async client does in a thread.
-        hash_items = partial(self._derive_item_calls, batch, shared_call, torch_mode())
-        item_calls: list[Call] = yield FileWork(hash_items)
-        return item_calls
+        item_calls: list[Call] = yield FileWork(derive_item_calls)
+        return _BatchKeys(shared_call, item_calls)
 
     def _derive_shared_call(self, batch: Batch) -> Call:
         """Derive the part of the key that all items share. Custom keys have no such part."""
@@ -747,39 +667,31 @@ class BatchedCalls(CachedCalls):
         if mode != switches.OFF:
             lookup = yield from ignoring_bugs(self._look_up(batch, mode), self.caveats)
 
-        if lookup is None:  # caching is off, or the items have no keys
-            return (yield from self._run_in_batches_uncached(batch))
+        # If caching is off, or the items have no keys, still run ``batch_size`` at a time.
+        if lookup is None:
+            uncached: list[ItemResult] = []
+            with self._progress_bar(total=len(batch.items), cached=0) as advance_bar:
+                for indexes in self._in_batches(range(len(batch.items))):
+                    uncached += yield from self._run_batch_uncached(batch.select(indexes))
+                    advance_bar(len(indexes))
+            return item_results.join(uncached)
 
         keys = lookup.keys
-        all_item_results = yield from self._compute_missing_item_results(batch, lookup, mode)
+        in_order = yield from self._compute_missing(batch, lookup, mode)
+
+        # Reconsider whether caching this function saves more time than hashing takes.
         if mode == switches.ON:
-            yield from self._review_whether_caching_pays(lookup.shared_call, keys, started_at)
-        return item_results.join(all_item_results)
-
-    def _review_whether_caching_pays(
-        self, shared_call: Call, keys: list[Key], started_at: float
-    ) -> Procedure[None]:
-        """Reconsider whether caching this function saves more time than hashing takes."""
-        review = self._monitor.review_call(
-            shared_call, started_at, key=keys[0], item_count=len(keys)
-        )
-        yield from ignoring_bugs(review, self.caveats)
-
-    def _run_in_batches_uncached(self, batch: Batch) -> Procedure[Any]:
-        """Compute all items without the cache, but still at most ``batch_size`` at a time."""
-        item_count = len(batch.items)
-        all_item_results: list[ItemResult] = []
-        with self._progress_bar(total=item_count, cached=0) as advance:
-            for indexes in self._in_batches(range(item_count)):
-                all_item_results += yield from self._run_batch_uncached(batch.select(indexes))
-                advance(len(indexes))
-        return item_results.join(all_item_results)
+            review = self._monitor.review_call(
+                lookup.shared_call, started_at, key=keys[0], item_count=len(keys)
+            )
+            yield from ignoring_bugs(review, self.caveats)
+        return item_results.join(in_order)
 
     def _run_batch_uncached(self, batch: Batch) -> Procedure[list[ItemResult]]:
         result = yield from self._run_whole_batch(batch)
         return self._split_result(result, batch)
 
-    def _compute_missing_item_results(
+    def _compute_missing(
         self, batch: Batch, lookup: _Lookup, mode: str
     ) -> Procedure[list[ItemResult]]:
         """Run the function on the uncached items, in batches. Return the item results of all items.
@@ -796,70 +708,49 @@ class BatchedCalls(CachedCalls):
         if mode == switches.ON:
             self._api.lookups.hits += len(lookup.item_calls) - len(missing_keys)
 
-        call_state = self._new_call_state(mode, missing_keys)
-        all_item_results = dict(lookup.cached_item_results)
-
-        def compute_batches() -> Procedure[None]:
-            new_item_results = yield from self._fill_batches(
-                batch, lookup, missing_indexes, call_state
-            )
-            all_item_results.update(zip(missing_keys, new_item_results, strict=True))
-
-        yield from self._run_and_clean_up(compute_batches(), call_state)
-        keys = lookup.keys
-        ordered_item_results = _item_results_in_order(all_item_results, keys)
-
-        # An item result that may not be stored is no hit for a repeat either. For example, the
-        # function has read from one stream, and still has to read from an equal one.
-        if call_state.has_refused_run:
-            repeats = [i for i, key in enumerate(keys) if index_by_missing_key.get(key, i) != i]
-            for indexes in self._in_batches(repeats):
-                repeated_item_results = yield from self._run_batch_uncached(batch.select(indexes))
-                for index, item_result in zip(indexes, repeated_item_results, strict=True):
-                    ordered_item_results[index] = item_result
-        return ordered_item_results
-
-    def _new_call_state(self, mode: str, missing_keys: list[Key]) -> _CallState:
-        return _CallState(
+        call_state = _CallState(
             mode=mode,
             missing_keys=missing_keys,
             early_claims=EarlyClaims(self._api),
             claiming=Overlap(self.caveats),
             storing=Overlap(self.caveats),
         )
+        computed: list[ItemResult] = []
 
-    def _fill_batches(
-        self, all_items: Batch, lookup: _Lookup, missing_indexes: list[int], call_state: _CallState
-    ) -> Procedure[list[ItemResult]]:
-        """Compute, store and return the missing item results, ``batch_size`` at a time."""
-        cached_count = len(lookup.cached_item_results)
-        total_count = cached_count + len(missing_indexes)
+        def compute_batches() -> Procedure[None]:
+            cached_count = len(lookup.cached)
+            total_count = cached_count + len(missing_indexes)
+            with self._progress_bar(total=total_count, cached=cached_count) as advance_bar:
+                for indexes in self._in_batches(missing_indexes):
+                    yield from ignoring_bugs(self._claim_keys_ahead(call_state), self.caveats)
+                    call_state.started_item_count += len(indexes)
 
-        new_item_results: list[ItemResult] = []
-        with self._progress_bar(total=total_count, cached=cached_count) as advance_bar:
-            for indexes in self._in_batches(missing_indexes):
-                # Reserve the keys of several batches at once, if that saves time.
-                yield from ignoring_bugs(self._claim_keys_ahead(call_state), self.caveats)
-                call_state.started_item_count += len(indexes)
+                    fill = self._fill_batch(
+                        batch.select(indexes), lookup.select(indexes), call_state
+                    )
+                    computed.extend((yield from fill))
+                    advance_bar(len(indexes))
 
-                batch = all_items.select(indexes)
-                batch_keys = lookup.select(indexes)
-                new_item_results += yield from self._fill_batch(batch, batch_keys, call_state)
-                advance_bar(len(indexes))
-        return new_item_results
-
-    def _run_and_clean_up(
-        self, compute_batches: Procedure[None], call_state: _CallState
-    ) -> Procedure[None]:
-        """Run all batches of a call, and leave nothing unfinished, even if one of them raises."""
-        # Requests are under way while the batches run, so wait for their replies at the end.
-        compute_and_store = call_state.storing.finish_after(compute_batches)
+        # Leave nothing unfinished, even if a batch raises. Wait for the replies to the requests
+        # that are under way, and release the keys that were claimed ahead and not used.
+        compute_and_store = call_state.storing.finish_after(compute_batches())
         compute_and_finish = call_state.claiming.finish_after(compute_and_store)
+        yield from claims.withdraw_on_error(call_state.early_claims.unused, compute_and_finish)
+        yield from ignoring_bugs(call_state.early_claims.withdraw(), self.caveats)
 
-        # Keys are reserved (claimed) ahead of their batches. Release those that were not used.
-        early_claims = call_state.early_claims
-        yield from claims.withdraw_on_error(early_claims.unused, compute_and_finish)
-        yield from ignoring_bugs(early_claims.withdraw(), self.caveats)
+        keys = lookup.keys
+        by_key = lookup.cached | dict(zip(missing_keys, computed, strict=True))
+        in_order = _item_results_in_order(by_key, keys)
+
+        # An item result that may not be stored is no hit for a repeat either. For example, the
+        # function has read from one stream, and still has to read from an equal one.
+        if call_state.has_refused_run:
+            repeats = [i for i, key in enumerate(keys) if index_by_missing_key.get(key, i) != i]
+            for indexes in self._in_batches(repeats):
+                repeated = yield from self._run_batch_uncached(batch.select(indexes))
+                for index, item_result in zip(indexes, repeated, strict=True):
+                    in_order[index] = item_result
+        return in_order
 
     def _claim_keys_ahead(self, call_state: _CallState) -> Procedure[None]:
         """Reserve (claim) the keys of the next several batches in one request.
@@ -904,73 +795,40 @@ class BatchedCalls(CachedCalls):
 
         call_by_key = {call.key: call for call in keys.item_calls}
         distinct_calls = list(call_by_key.values())
-        yield from self._report_to_calling_function(keys, distinct_calls)
 
-        if mode == switches.ON:
-            return (yield from self._read_and_log(batch, keys, distinct_calls, started_at))
-        return (yield from self._prepare_refresh(batch, keys))
-
-    def _prepare_refresh(self, batch: Batch, keys: _BatchKeys) -> Procedure[_Lookup]:
-        """Treat all items as missing, and delete the old results that would not be overwritten.
-
-        Those are the results from before a kept change, or a renaming of the script's project.
-        """
-        yield from self._delete_kept_results(keys.item_calls)
-        args, kwargs = batch.arguments()
-        yield from self._invalidate_under_former_names(args, kwargs)
-        return _Lookup(keys.shared_call, keys.item_calls, cached_item_results={})
-
-    def _report_to_calling_function(
-        self, keys: _BatchKeys, distinct_calls: list[Call]
-    ) -> Procedure[None]:
-        """If a cached function is calling this one, make its result depend on these items.
-
-        That result depends on the same files, and must be invalidated whenever an item is.
-        """
+        # If a cached function is calling this one, its result depends on the same files, and must
+        # be invalidated whenever an item is.
         if is_watched():
             record_files(keys.shared_call.including(keys.item_calls).keyed_paths)
-
         outer_run = current_inheritance()
         if outer_run is not None:
             yield from self._pass_dependencies_to(outer_run, distinct_calls)
 
-    def _read_and_log(
-        self, batch: Batch, keys: _BatchKeys, distinct_calls: list[Call], started_at: float
-    ) -> Procedure[_Lookup]:
-        """Read the cached item results of a call's items, and log how many have hit and missed."""
+        # A refresh treats all items as missing. It deletes the results that it would not overwrite:
+        # those from before a kept change, or a renaming of the script's project.
+        if mode != switches.ON:
+            yield from self._delete_kept_results(keys.item_calls)
+            yield from self._invalidate_under_former_names(*batch.arguments())
+            return _Lookup(keys.shared_call, keys.item_calls, cached={})
+
         tried = self._trust.kept_changes
-        cached_item_results = yield from self._read_item_results(distinct_calls, started_at)
-        lookup = _Lookup(keys.shared_call, keys.item_calls, cached_item_results)
+        cached = yield from self._read_item_results(distinct_calls, started_at)
+        lookup = _Lookup(keys.shared_call, keys.item_calls, cached)
 
-        has_misses = len(cached_item_results) < len(distinct_calls)
-        if has_misses:
-            yield from self._try_deriving_key(
-                self._add_item_results_of_earlier_keys(batch, lookup, tried)
-            )
-
-            missed = [call for call in distinct_calls if call.key not in cached_item_results]
+        missed = []
+        if len(cached) < len(distinct_calls):
+            yield from self._try_deriving_key(self._read_earlier_keys(batch, lookup, tried))
+            missed = [call for call in distinct_calls if call.key not in cached]
             if missed:
                 yield from self._announce_changes(missed)
-            if not cached_item_results:
+            if not cached:
                 self._count_miss(lookup.shared_call)
 
-        yield from self._log_lookup(distinct_calls, lookup.cached_item_results)
+        first_miss = missed[0] if missed else None
+        yield from self._log.batch(len(cached), len(missed), first_miss, self._explainer)
         return lookup
 
-    def _log_lookup(
-        self, calls: list[Call], cached_item_results: dict[Key, ItemResult]
-    ) -> Procedure[None]:
-        """Log how many of these distinct calls have hit, and why the first miss has happened."""
-        hit_count = len(cached_item_results)
-        miss_count = len(calls) - hit_count
-
-        first_miss = None
-        if miss_count > 0:
-            missing_calls = (call for call in calls if call.key not in cached_item_results)
-            first_miss = next(missing_calls, None)
-        yield from self._log.batch(hit_count, miss_count, first_miss, self._explainer)
-
-    def _add_item_results_of_earlier_keys(
+    def _read_earlier_keys(
         self, batch: Batch, lookup: _Lookup, tried: KeptChanges
     ) -> Procedure[None]:
         """Add to ``lookup`` what was stored before a kept change, or a renaming of the project."""
@@ -984,7 +842,7 @@ class BatchedCalls(CachedCalls):
             old_item_results = yield from function._read_item_results_for_new_keys(
                 items, list(missing), started_at
             )
-            lookup.cached_item_results.update(old_item_results)
+            lookup.cached.update(old_item_results)
 
     def _read_item_results_for_new_keys(
         self, batch: Batch, new_keys: list[Key], started_at: float
@@ -1024,11 +882,11 @@ class BatchedCalls(CachedCalls):
             return (yield from self._read_own_or_kept_item_results(calls, called_at))
 
         values = yield from self._read_values(calls)
-        cached_item_results = item_results.select_item_results(neighbours.select_usable(values))
-        if cached_item_results:
-            first_hit = next(call for call in calls if call.key in cached_item_results)
-            self._count_hits(first_hit, cached_item_results.keys(), monotonic() - called_at)
-        return cached_item_results
+        cached = item_results.select_item_results(neighbours.select_usable(values))
+        if cached:
+            first_hit = next(call for call in calls if call.key in cached)
+            self._count_hits(first_hit, cached.keys(), monotonic() - called_at)
+        return cached
 
     def _read_own_or_kept_item_results(
         self, calls: list[Call], called_at: float
@@ -1039,18 +897,18 @@ class BatchedCalls(CachedCalls):
         values = yield from self._read_values(all_candidates)
         found_item_results = item_results.select_item_results(neighbours.select_usable(values))
 
-        cached_item_results = {}
+        cached = {}
         hits_by_version = defaultdict[str, list[Call]](list)
         for call, candidates in zip(calls, candidates_by_item, strict=True):
             nearest = next((each for each in candidates if each.key in found_item_results), None)
             if nearest is not None:
-                cached_item_results[call.key] = found_item_results[nearest.key]
+                cached[call.key] = found_item_results[nearest.key]
                 hits_by_version[nearest.version].append(nearest)
 
         for hits in hits_by_version.values():
             self._count_hits(hits[0], [hit.key for hit in hits], monotonic() - called_at)
             called_at = monotonic()  # The time so far is counted only once.
-        return cached_item_results
+        return cached
 
     def _read_values(self, calls: list[Call]) -> Procedure[dict[Key, Any]]:
         """Read the cached values of these calls in bulk, and return them by key.
@@ -1064,44 +922,27 @@ class BatchedCalls(CachedCalls):
         position = 0
         while position < len(calls):
             # If the last page mostly missed, the next probably will too, so take many keys at once.
-            # That is safe, because `_read_page` first asks which of the keys exist, and
-            # then reads only `pace.keys_per_request` values at a time.
             page_size = MAX_READ_SIZE if has_mostly_missed else pace.keys_per_request
             page = calls[position : position + page_size]
             position += len(page)
 
-            hit_count = yield from self._read_page(page, pace, into=values)
+            # If the page needs several requests, first ask which of its calls have a value at all.
+            # If that request fails, they all miss.
+            unread = page
+            if len(page) > pace.keys_per_request:
+                unread = (yield from self._api.errors.or_recompute(self._select_stored(page))) or []
+
+            hit_count = 0
+            while unread:
+                chunk = unread[: pace.keys_per_request]
+                unread = unread[len(chunk) :]
+
+                started_at = monotonic()
+                found_count = yield from self._variants.read_values(chunk, into=values)
+                pace.adjust(found_count, elapsed_s=monotonic() - started_at)
+                hit_count += found_count
             has_mostly_missed = hit_count <= len(page) / 2
         return values
-
-    def _read_page(
-        self, calls: list[Call], pace: _ReadPace, into: dict[Key, Any]
-    ) -> Procedure[int]:
-        """Read the cached values of these calls into a dict, and return how many were found."""
-        if len(calls) <= pace.keys_per_request:
-            return (yield from self._read_in_chunks(calls, pace, into=into))
-
-        # The calls need several requests, so first ask which of them have a value at all.
-        stored = yield from self._api.errors.or_recompute(self._select_stored(calls))
-        if stored is None:  # the request has failed, so all the calls miss
-            return 0
-        return (yield from self._read_in_chunks(stored, pace, into=into))
-
-    def _read_in_chunks(
-        self, calls: list[Call], pace: _ReadPace, into: dict[Key, Any]
-    ) -> Procedure[int]:
-        """Read values into a dict, as many at a time as ``pace`` allows. Return the hit count."""
-        unread = calls
-        total_hit_count = 0
-        while unread:
-            chunk = unread[: pace.keys_per_request]
-            unread = unread[len(chunk) :]
-
-            started_at = monotonic()
-            hit_count = yield from self._variants.read_values(chunk, into=into)
-            pace.adjust(hit_count, elapsed_s=monotonic() - started_at)
-            total_hit_count += hit_count
-        return total_hit_count
 
     def _select_stored(self, calls: list[Call]) -> Procedure[list[Call]]:
         """Return those calls that have an entry under one of the keys that a read would try."""
@@ -1138,40 +979,24 @@ class BatchedCalls(CachedCalls):
 
         keys = lookup.keys
         if mode == switches.ON:
-            self._api.lookups.count_many(hits=len(lookup.cached_item_results), total=len(keys))
+            self._api.lookups.count_many(hits=len(lookup.cached), total=len(keys))
 
-        new_item_results = yield from self._compute_uncached_items(batch, lookup, call_state)
-        item_results_by_key = lookup.cached_item_results | new_item_results
-        return [item_results_by_key[key] for key in keys]
+        # Usually the second lookup has found nothing, and the whole batch runs.
+        missing = _BatchKeys(lookup.shared_call, lookup.item_calls)
+        if lookup.cached:
+            indexes = [index for index, key in enumerate(keys) if key not in lookup.cached]
+            if not indexes:
+                return [lookup.cached[key] for key in keys]
+            batch = batch.select(indexes)
+            missing = lookup.select(indexes)
 
-    def _compute_uncached_items(
-        self, batch: Batch, lookup: _Lookup, call_state: _CallState
-    ) -> Procedure[dict[Key, ItemResult]]:
-        """Compute and store what ``lookup`` has not found, and return it by key."""
-        if not lookup.cached_item_results:  # the usual case
-            all_keys = _BatchKeys(lookup.shared_call, lookup.item_calls)
-            return (yield from self._compute_item_results_by_key(batch, all_keys, call_state))
-
-        indexes = [
-            index for index, key in enumerate(lookup.keys) if key not in lookup.cached_item_results
-        ]
-        if not indexes:
-            return {}
-        missing_batch = batch.select(indexes)
-        missing_keys = lookup.select(indexes)
-        return (
-            yield from self._compute_item_results_by_key(missing_batch, missing_keys, call_state)
-        )
-
-    def _compute_item_results_by_key(
-        self, batch: Batch, batch_keys: _BatchKeys, call_state: _CallState
-    ) -> Procedure[dict[Key, ItemResult]]:
-        """Compute, store and return item results. A bug of ours only leaves them uncached."""
-        keys = [call.key for call in batch_keys.item_calls]
-        compute = self._compute_and_store_item_results(batch, batch_keys, call_state)
-        fallback = partial(self._item_results_after_bug, batch, call_state.mode)
-        new_item_results = yield from with_bug_fallback(compute, self.caveats, fallback)
-        return dict(zip(keys, new_item_results, strict=True))
+        # A bug of ours only leaves the item results uncached.
+        missing_keys = [call.key for call in missing.item_calls]
+        compute = self._compute_and_store(batch, missing, call_state)
+        fallback = partial(self._item_results_after_bug, batch, mode)
+        computed = yield from with_bug_fallback(compute, self.caveats, fallback)
+        by_key = lookup.cached | dict(zip(missing_keys, computed, strict=True))
+        return [by_key[key] for key in keys]
 
     def _item_results_after_bug(
         self, batch: Batch, mode: str, result: Just | None
@@ -1204,14 +1029,12 @@ class BatchedCalls(CachedCalls):
         if have_imports_changed_keys:
             return (yield from self._look_up_again(batch, missed, mode))
 
-        cached_item_results: dict[Key, ItemResult] = {}
+        cached: dict[Key, ItemResult] = {}
         if mode == switches.ON and not _have_same_keys(item_calls, missed.item_calls):
-            cached_item_results = yield from self._read_item_results(
-                item_calls, called_at=monotonic()
-            )
-        return _Lookup(shared_call, item_calls, cached_item_results)
+            cached = yield from self._read_item_results(item_calls, called_at=monotonic())
+        return _Lookup(shared_call, item_calls, cached)
 
-    def _compute_and_store_item_results(
+    def _compute_and_store(
         self, batch: Batch, keys: _BatchKeys, call_state: _CallState
     ) -> Procedure[list[ItemResult]]:
         """Run the function on a batch, then cache and return each item's result.
@@ -1219,48 +1042,35 @@ class BatchedCalls(CachedCalls):
         This returns once the item results are sent. The node's reply may be read only after the
         next batch has run; see `overlap`.
         """
-        item_calls = yield from self._choose_keys_for_storing(keys.item_calls, call_state.mode)
+        # An item that has missed may still have a result for other files or another environment. It
+        # then gets another variant, so as not to overwrite that result.
+        item_calls = keys.item_calls
+        if call_state.mode == switches.ON and self._keys.scheme.searches_all_variants:
+            choices = yield from self._variants.choose(item_calls)
+            item_calls = [choice.call for choice in choices]
+
         merged_call = keys.shared_call.including(item_calls)
         job = _BatchJob(
             batch, keys.shared_call, item_calls, merged_call, last_key=item_calls[-1].key
         )
-
-        fill = self._new_cache_fill(item_calls, call_state)
-        yield from call_state.storing.run(self._run_cache_fill(fill, job, call_state))
-        return job.item_results
-
-    def _choose_keys_for_storing(self, item_calls: list[Call], mode: str) -> Procedure[list[Call]]:
-        """Return the calls with the keys under which their new results are to be stored.
-
-        An item that has missed may still have a result for other files or another environment. It
-        then gets an alternative key (a variant), so as not to overwrite that result.
-        """
-        if mode != switches.ON or not self._keys.scheme.searches_all_variants:
-            return item_calls
-        choices = yield from self._variants.choose(item_calls)
-        return [choice.call for choice in choices]
-
-    def _new_cache_fill(self, item_calls: list[Call], call_state: _CallState) -> CacheFill:
-        """Prepare to store these items' results, using any keys that were claimed in advance."""
-        keys = [call.key for call in item_calls]
-        return CacheFill(
+        fill = CacheFill(
             self._computing.decorated.context,
             calls=item_calls,
             lock_state=LockState(),
             ttl_s=self._ttl_s,
-            existing_claims=call_state.early_claims.hand_over(keys),
+            existing_claims=call_state.early_claims.hand_over([call.key for call in item_calls]),
             mode=call_state.mode,
             may_suspend=True,
         )
 
-    def _run_cache_fill(
-        self, fill: CacheFill, job: _BatchJob, call_state: _CallState
-    ) -> Procedure[None]:
-        """Claim a batch's keys, compute and store its item results, and handle failed writes."""
-        outcomes = yield from fill.run(partial(self._compute_results, job, call_state))
-        call_state.forget_sample_if_lost(outcomes, job.sampled_indexes)
-        if call_state.mode == switches.REFRESH:
-            yield from self._delete_unreplaced(job.item_calls, outcomes)
+        def fill_and_clean_up() -> Procedure[None]:
+            outcomes = yield from fill.run(partial(self._compute_results, job, call_state))
+            call_state.forget_sample_if_lost(outcomes, job.sampled_indexes)
+            if call_state.mode == switches.REFRESH:
+                yield from self._delete_unreplaced(item_calls, outcomes)
+
+        yield from call_state.storing.run(fill_and_clean_up())
+        return job.item_results
 
     def _compute_results(
         self, job: _BatchJob, call_state: _CallState, item_metadata: Sequence[Metadata | None]
@@ -1288,67 +1098,53 @@ class BatchedCalls(CachedCalls):
             merged_call: A call with the inputs of all items in the batch.
             item_calls: A call for each item, with its key.
         """
-        were_keys_valid_at_start = self._are_keys_still_valid(item_calls)
-        run = begin_run(self._keys, self._trust.libraries, merged_call)
-        timed = yield from self._run_and_time(run, batch, hashing_s=merged_call.check_s)
-        split_results = call_user_code(self._split_result, timed.value, batch)
-
-        traces, reason_not_stored = yield from self._try_building_traces(
-            run, merged_call, timed.value, batch.items
+        # Another thread may have changed an argument since the keys were derived. Default keys are
+        # checked after the run anyway.
+        scheme = self._keys.scheme
+        were_keys_valid = isinstance(scheme, DefaultKeys) or all(
+            map(scheme.is_unchanged, item_calls)
         )
-        if not were_keys_valid_at_start:
+
+        run = begin_run(self._keys, self._trust.libraries, merged_call)
+        stopwatch = stopwatch_for_run(hashing_s=merged_call.check_s)
+        started_at = monotonic()
+        value = yield from run.compute(Compute(batch.bind(self._function)))
+        elapsed_s = monotonic() - started_at
+        busy_s = stopwatch.busy_s(elapsed_s)
+        split_results = call_user_code(self._split_result, value, batch)
+
+        # Check that the keys still describe the inputs, and list the other inputs of each item.
+        traces: list[bytes] = []
+        reason_not_stored = None
+        try:
+            call_after_run = yield from run.check_inputs()
+            if call_after_run.files != merged_call.files:
+                raise SerializationError(
+                    "it wrote to files that are also its inputs; pass output paths as strings, not "
+                    "as Path objects"
+                )
+            traces = yield from run.build_traces(merged_call, value, batch.items)
+        except TierclusterError as error:
+            reason_not_stored = yield from self._computing.decorated.context.report_refusal(error)
+        if not were_keys_valid:
             reason_not_stored = INPUTS_CHANGED
 
         # The modules that the function has imported are part of its keys. Let later calls know.
         yield from run.record_imports(self._catalog, item_calls, self._ttl_s)
 
-        names = self._names_in_code(merged_call)
+        # The names in the code tell whether the items may have shaped each other's rows.
+        names = _global_names(innermost(self._function))
+        for code in merged_call.reachable_code:
+            names |= code.names.read | code.names.possible_attributes
+
         return _BatchRun(
             item_results=split_results,
-            dependent_indexes=neighbours.find_dependent_rows(timed.value, names),
+            dependent_indexes=neighbours.find_dependent_rows(value, names),
             traces=traces,
             reason_not_stored=reason_not_stored,
-            cost_s=timed.cost_s / len(item_calls),
-            busy_s=None if timed.busy_s is None else timed.busy_s / len(item_calls),
+            cost_s=elapsed_s / len(item_calls),
+            busy_s=None if busy_s is None else busy_s / len(item_calls),
         )
-
-    def _names_in_code(self, call: Call) -> set[str]:
-        """Return the names and strings in the function, and in the code that it uses."""
-        names = _global_names(innermost(self._function))
-        for code in call.reachable_code:
-            names |= code.names.read | code.names.possible_attributes
-        return names
-
-    def _run_and_time(self, run: Run, batch: Batch, hashing_s: float) -> Procedure[TimedResult]:
-        """Call the user's function on a batch, and measure how long it takes."""
-        stopwatch = stopwatch_for_run(hashing_s)
-        started_at = monotonic()
-        value = yield from run.compute(Compute(batch.bind(self._function)))
-        elapsed_s = monotonic() - started_at
-        return TimedResult(value, cost_s=elapsed_s, busy_s=stopwatch.busy_s(elapsed_s))
-
-    def _try_building_traces(
-        self, run: Run, merged_call: Call, result: Any, items: list[Any]
-    ) -> Procedure[tuple[list[bytes], str | None]]:
-        """Return each item's trace: the files and variables that a later hit must check.
-
-        Returns:
-            The traces and None. If an input has changed during the run, or cannot be checked,
-            no traces and the reason.
-        """
-        try:
-            traces = yield from _build_item_traces(run, merged_call, result, items)
-        except TierclusterError as error:
-            reason = yield from self._computing.decorated.context.report_refusal(error)
-            return [], reason
-        return traces, None
-
-    def _are_keys_still_valid(self, item_calls: list[Call]) -> bool:
-        """Return False if another thread has changed an argument since the keys were derived."""
-        scheme = self._keys.scheme
-        if isinstance(scheme, DefaultKeys):  # these keys are checked after the run anyway
-            return True
-        return all(scheme.is_unchanged(call) for call in item_calls)
 
     def _split_result(self, result: Any, batch: Batch) -> list[ItemResult]:
         """Split the function's result into item results, or raise `Unsplittable`."""
@@ -1378,50 +1174,47 @@ class BatchedCalls(CachedCalls):
         call_state: _CallState,
     ) -> list[Storable | Outcome]:
         """Pair each item result with its metadata, or else with the reason not to store it."""
-        settings = self._choose_item_result_settings(run, item_calls, call_state)
+        # A record for each of many quick item results would be too slow, so only a sample of them
+        # later gets records.
+        batch_size = len(item_calls)
+        has_record = not is_sampled(item_calls[0].version, batch_size, run.cost_s)
+
+        # Costly results are kept on disk. One item may take only milliseconds, so the estimated
+        # cost of all missing items decides.
+        persist = self._caching.persist
+        if self._api.persists(persist, cost_s=run.cost_s * len(call_state.missing_keys)):
+            persist = True
+
+        @cache  # Most items have the same metadata and inputs.
+        def completed(metadata: Metadata, trace: bytes) -> Metadata:
+            return metadata._replace(
+                cost_s=run.cost_s,
+                keeps_cost=not has_record,  # statistics normally take the cost from the record
+                busy_s=run.busy_s,
+                persist=persist,
+                trace=trace,
+            )
 
         first_metadata = item_metadata[0]
         if first_metadata and self._are_all_storable_alike(run, item_metadata):  # the usual case
-            return _results_with_same_metadata(run, item_calls, first_metadata, settings)
-        return self._check_each_item_result(run, item_calls, item_metadata, settings)
+            # Hot path: `zip` and `map` avoid running Python code for each item.
+            storable_fields = zip(
+                run.item_results,
+                item_calls,
+                repeat(completed(first_metadata, run.traces[0])),
+                repeat(batch_size),
+                repeat(has_record),
+            )
+            return list(map(_new_storable, storable_fields))
 
-    def _choose_item_result_settings(
-        self, run: _BatchRun, item_calls: list[Call], call_state: _CallState
-    ) -> _ItemResultSettings:
-        """Decide from a batch's run time whether its item results get records, and persist."""
-        # A record is a second entry that describes a result in listings. One for each of many quick
-        # item results would be too slow, so only a sample of them later gets records.
-        has_record = not is_sampled(item_calls[0].version, len(item_calls), run.cost_s)
-
-        estimated_total_s = run.cost_s * len(call_state.missing_keys)
-        persist = self._choose_persistence(estimated_total_s)
-        return _ItemResultSettings(has_record=has_record, persist=persist)
-
-    def _check_each_item_result(
-        self,
-        run: _BatchRun,
-        item_calls: list[Call],
-        item_metadata: Sequence[Metadata | None],
-        settings: _ItemResultSettings,
-    ) -> list[Storable | Outcome]:
-        """Return a `Storable` for each item result that may be stored, or else an `Outcome`."""
-        batch_size = len(item_calls)
-        has_record = settings.has_record
-
-        # Most items have the same metadata and inputs, so avoid completing it again for each.
-        with_run_details = cache(partial(_with_run_details, run, settings))
-
-        stored_item_results = run.item_results
+        as_stored = run.item_results
         if run.dependent_indexes:
             keys = [call.key for call in item_calls]
-            stored_item_results = neighbours.with_memberships(
-                run.item_results, keys, run.dependent_indexes
-            )
+            as_stored = neighbours.with_memberships(run.item_results, keys, run.dependent_indexes)
 
         results: list[Storable | Outcome] = []
-        for index, (item_result, metadata) in enumerate(
-            zip(run.item_results, item_metadata, strict=True)
-        ):
+        for index, metadata in enumerate(item_metadata):
+            item_result = run.item_results[index]
             if metadata is None:  # a request for this item has failed before the run
                 results.append(Outcome(item_result, Status.UNPREPARED))
                 continue
@@ -1431,13 +1224,9 @@ class BatchedCalls(CachedCalls):
                 results.append(Outcome(item_result, Status.NOT_STORED, reason))
                 continue
 
-            item_result_metadata = with_run_details(metadata, run.traces[index])
+            metadata = completed(metadata, run.traces[index])
             call = item_calls[index]
-            results.append(
-                Storable(
-                    stored_item_results[index], call, item_result_metadata, batch_size, has_record
-                )
-            )
+            results.append(Storable(as_stored[index], call, metadata, batch_size, has_record))
         return results
 
     def _are_all_storable_alike(
@@ -1454,50 +1243,10 @@ class BatchedCalls(CachedCalls):
             return False
         return _are_equal(item_metadata) and _are_equal(run.traces)
 
-    def _choose_persistence(self, total_cost_s: float) -> bool | None:
-        """Return True if item results are to be kept on disk, or else the option ``persist``.
-
-        Costly results are kept on disk. One item may take only milliseconds, so the estimated cost
-        of all missing items decides.
-        """
-        persist = self._caching.persist
-        return True if self._api.persists(persist, cost_s=total_cost_s) else persist
-
     def _reason_not_to_store(self, item_result: ItemResult) -> str | None:
         if isinstance(item_result, bytes) and self._caching.unless is None:
             return None  # Nothing else can object to numbers, so they need not be unpacked.
         return reason_not_to_store(self._computing.decorated, item_results.element_of(item_result))
-
-
-def _results_with_same_metadata(
-    run: _BatchRun, item_calls: list[Call], metadata: Metadata, settings: _ItemResultSettings
-) -> list[Storable | Outcome]:
-    """Make a `Storable` of each item result, if they all have the same metadata."""
-    item_result_metadata = _with_run_details(run, settings, metadata, run.traces[0])
-    batch_size = len(item_calls)
-
-    # Hot path: `zip` and `map` avoid running Python code for each item result.
-    storable_fields = zip(
-        run.item_results,
-        item_calls,
-        repeat(item_result_metadata),
-        repeat(batch_size),
-        repeat(settings.has_record),
-    )
-    return list(map(_new_storable, storable_fields))
-
-
-def _with_run_details(
-    run: _BatchRun, settings: _ItemResultSettings, metadata: Metadata, trace: bytes
-) -> Metadata:
-    """Complete an item result's metadata with what is known only after the run."""
-    return metadata._replace(
-        cost_s=run.cost_s,
-        keeps_cost=not settings.has_record,  # statistics normally take the cost from the record
-        busy_s=run.busy_s,
-        persist=settings.persist,
-        trace=trace,
-    )
 
 
 def _have_same_keys(calls: list[Call], others: list[Call]) -> bool:
@@ -1511,44 +1260,26 @@ def _are_equal(values: Sequence[object]) -> bool:
 def _add_records_to_sample(
     results: list[Storable | Outcome], shared_call: Call, call_state: _CallState
 ) -> list[int]:
-    """Mark a few of a quick batch's results to be stored with a record. Return their indexes."""
-    indexes = _choose_item_results_to_record(results, shared_call, call_state)
+    """Mark a few of a quick batch's results to be stored with a record. Return their indexes.
+
+    Writing a record for each of thousands of quick item results would be slow. So a small sample
+    stands for all those that have the same code and shared arguments.
+    """
+    first = next(filter(_lacks_record, results), None)
+    if first is None:
+        return []
+
+    kind = _ItemResultKind(shared_key=shared_call.key, is_persistent=bool(first.metadata.persist))
+    if call_state.has_recent_sample(kind):
+        return []
+    call_state.note_sample(kind)
+
+    # Spread the sample out, so that some of it remains if the user invalidates a range of items.
+    unrecorded = [index for index, result in enumerate(results) if _lacks_record(result)]
+    indexes = unrecorded[:: ceil(len(unrecorded) / SAMPLE_ITEM_RESULTS)]
     for index in indexes:
         results[index] = cast(Storable, results[index])._replace(has_record=True)
     return indexes
-
-
-def _choose_item_results_to_record(
-    results: RunResults, shared_call: Call, call_state: _CallState
-) -> list[int]:
-    """Choose the few item results of a quick batch that get a record, and return their indexes.
-
-    A record is a second entry that describes a result, so that users can list their results.
-    Writing one for each of thousands of quick item results would be slow. So a small sample stands
-    for all item results that have the same code and shared arguments.
-    """
-    first_item_result = next(filter(_lacks_record, results), None)
-    if first_item_result is None:
-        return []
-
-    kind = _ItemResultKind(
-        shared_key=shared_call.key, is_persistent=bool(first_item_result.metadata.persist)
-    )
-    if call_state.has_recent_sample(kind):
-        return []
-
-    call_state.note_sample(kind)
-    return _evenly_spaced_sample(results)
-
-
-def _evenly_spaced_sample(results: RunResults) -> list[int]:
-    """Return the indexes of a few item results without a record.
-
-    They are spread out, so that some remain if the user invalidates a range of the items.
-    """
-    unrecorded = [index for index, result in enumerate(results) if _lacks_record(result)]
-    step = ceil(len(unrecorded) / SAMPLE_ITEM_RESULTS)
-    return unrecorded[::step]
 
 
 def _lacks_record(result: Storable | Outcome) -> TypeGuard[Storable]:
@@ -1578,25 +1309,6 @@ def _global_names(function: Any) -> set[str]:
         return set()
     uses = analyze(function.__code__).uses
     return {name for use in uses if use.is_global for name in (use.name, *use.attribute_path)}
-
-
-def _build_item_traces(
-    run: Run, merged_call: Call, result: Any, items: list[Any]
-) -> Procedure[list[bytes]]:
-    """Return each item's recorded inputs.
-
-    Raises:
-        SerializationError: The items' keys no longer describe their inputs.
-    """
-    call_after_run = yield from run.check_inputs()
-
-    has_written_input_files = call_after_run.files != merged_call.files
-    if has_written_input_files:
-        raise SerializationError(
-            "it wrote to files that are also its inputs; pass output paths as strings, not as "
-            "Path objects"
-        )
-    return (yield from run.build_traces(merged_call, result, items))
 
 
 def _item_results_in_order(
