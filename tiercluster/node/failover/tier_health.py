@@ -105,16 +105,12 @@ class LocalTier:
         if record.health is not Health.UP:
             self.was_seen_down = True
         if is_trip_over(record, self.record_at_trip, self.was_seen_down):
-            self._end_trip(now)
-
-    def _end_trip(self, now: float) -> None:
-        """Close the breaker, because the map has put the tier back into service."""
-        self.record_at_trip = None
-        self.breaker.reset(now)
-        self.errors = 0
-        # A join makes a tier usable without any probe, even if its store did not open. So a tier
-        # that was never seen out of service needs a probe now.
-        self.needs_probe = not self.was_seen_down
+            self.record_at_trip = None
+            self.breaker.reset(now)
+            self.errors = 0
+            # A join makes a tier usable without any probe, even if its store did not open. So a
+            # tier that was never seen out of service needs a probe now.
+            self.needs_probe = not self.was_seen_down
 
 
 def is_trip_over(record: TierRecord, record_at_trip: TierRecord, was_seen_down: bool) -> bool:

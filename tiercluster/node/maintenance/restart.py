@@ -564,8 +564,13 @@ class Startup(Job):
                 self._keep_only_parts(now)
             case DiskAction.WIPE:
                 self.wipe(now)
-            case DiskAction.LEAVE:  # it belongs to another cluster, so do not touch it
-                self._leave_disk(disk.opened, now)
+            case DiskAction.LEAVE:  # it is another cluster's, so close it as it was, for good
+                self._decoded_index = None
+                self._found_ledger = None
+                opened = disk.opened
+                close = partial(ColdClose, marker=opened.marker, index=opened.index, is_final=True)
+                self.cold_queue.submit(close, lambda outcome, at: None, now)
+                self.store.tier_health.trip(COLD, _FOREIGN_VALUES, now)
             case action:
                 assert_never(action)
 
@@ -1026,14 +1031,6 @@ class Startup(Job):
         """Discard everything on the disk, and reopen the cold store empty."""
         self._forget_disk()
         self.cold_queue.submit(partial(ColdOpen, wipe=True), self._finish_reopening, now)
-
-    def _leave_disk(self, opened: ColdOpened, now: float) -> None:
-        """Close the store for good, with the marker that it had, and run without it."""
-        self._decoded_index = None
-        self._found_ledger = None
-        close = partial(ColdClose, marker=opened.marker, index=opened.index, is_final=True)
-        self.cold_queue.submit(close, lambda outcome, at: None, now)
-        self.store.tier_health.trip(COLD, _FOREIGN_VALUES, now)
 
     def _forget_disk(self) -> None:
         """Drop everything that this process has in memory about the contents of the disk."""

@@ -144,32 +144,21 @@ def tier_recovered(tier_map: TierMap, command: TierRecovered) -> Verdict:
             return record
 
         if record.health is not Health.UP or record.suspect:
-            recovered = _mark_recovered(record, command, keeps_entries=keeps_entries)
+            recovered = replace(
+                record,
+                health=Health.UP,
+                suspect=False,
+                # A new generation invalidates all entries in the tier.
+                generation=record.generation if keeps_entries else record.generation + 1,
+                reason="probes succeeded",
+                reason_code=ReasonCode.RECOVERED,
+                evidence=command.evidence,
+            )
             after = with_record(after, ref, recovered)
 
     if after is tier_map:
         return noop(f"{command.ref} is already UP")
     return done(after)
-
-
-def _mark_recovered(
-    record: TierRecord, command: TierRecovered, *, keeps_entries: bool
-) -> TierRecord:
-    """Return the tier's record marked as UP."""
-    if keeps_entries:
-        generation = record.generation
-    else:
-        generation = record.generation + 1  # This invalidates all entries in the tier.
-
-    return replace(
-        record,
-        health=Health.UP,
-        suspect=False,
-        generation=generation,
-        reason="probes succeeded",
-        reason_code=ReasonCode.RECOVERED,
-        evidence=command.evidence,
-    )
 
 
 def _record_at_generation(tier_map: TierMap, ref: TierRef, generation: int) -> TierRecord | Verdict:

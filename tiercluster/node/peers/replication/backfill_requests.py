@@ -16,7 +16,6 @@ from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.tiering import Tiering
-from tiercluster.tiermap import Member
 
 from .backfill import Backfill
 from .contact import Contact
@@ -76,35 +75,22 @@ class BackfillRequests(Job):
         if now < self._request_at:
             return
 
-        self._schedule_next_request(now)
-        self._reset_status()
-        is_out_of_room = self.tiering.pressure & Pressure.NO_ROOM
-        if not is_out_of_room:
-            self._request_backfills(me, now)
-
-    def _reset_status(self) -> None:
-        """Record that no backfill is being requested or postponed."""
-        self._is_requesting_backfill = False
-        self.is_backfill_postponed = False
-
-    def _schedule_next_request(self, now: float) -> None:
-        """Decide when to repeat the requests for backfills, in case they get lost."""
-        # If messages are arriving, a backfill is probably running already, so wait longer.
+        # Requests may get lost, so they are repeated. If messages are arriving, a backfill is
+        # probably running already, so wait longer.
         are_messages_arriving = self.receiver.applied_messages > self._messages_at_last_request
-        interval_s = REQUEST_AGAIN_S if are_messages_arriving else REQUEST_SOON_S
-        self._request_at = now + interval_s
+        self._request_at = now + (REQUEST_AGAIN_S if are_messages_arriving else REQUEST_SOON_S)
         self._messages_at_last_request = self.receiver.applied_messages
 
-    def _request_backfills(self, me: Member, now: float) -> None:
-        """Ask each owner to copy the slots in which this node is missing entries.
+        self._reset_status()
+        if self.tiering.pressure & Pressure.NO_ROOM:
+            return
 
-        A slot is postponed if this node stores it only while another member restarts, because that
-        member will soon take it back.
-        """
+        # Ask each owner for its slots. A slot is postponed if this node stores it only while
+        # another member restarts, because that member will soon take it back.
         postponed_slots = self.postponed_slots(now)
-
-        incomplete_slots_by_owner = self.replica_state.slots_to_backfill_by_owner(now)
-        for owner_id, incomplete_slots in incomplete_slots_by_owner.items():
+        for owner_id, incomplete_slots in self.replica_state.slots_to_backfill_by_owner(
+            now
+        ).items():
             slots = tuple(slot for slot in incomplete_slots if slot not in postponed_slots)
             if len(slots) < len(incomplete_slots):
                 self.is_backfill_postponed = True
@@ -122,6 +108,11 @@ class BackfillRequests(Job):
                 loss_number=self.store.completeness.loss_number,
             )
             self.outbox.append(ToPeer(owner_id, Kind.BACKFILL, request, b"", 0))
+
+    def _reset_status(self) -> None:
+        """Record that no backfill is being requested or postponed."""
+        self._is_requesting_backfill = False
+        self.is_backfill_postponed = False
 
     def postponed_slots(self, now: float) -> set[int]:
         """Return the slots not worth copying here, as their usual node is only restarting."""

@@ -1089,22 +1089,16 @@ class EntryStore(Job):
                 self._generations[tier_index] = generation
                 self._abandon_entries(tier_index)
 
-            self._track_outage(tier_index)
-
-    def _track_outage(self, tier_index: TierIndex) -> None:
-        """Notice that a tier has gone out of service or has returned, and update the slots."""
-        was_in_service = self._live_generations[tier_index] != NOT_LIVE
-        is_in_service = not self.is_out_of_service(tier_index)
-        self._live_generations[tier_index] = self.tier_health.live[tier_index]
-        if is_in_service == was_in_service:
-            return
-
-        if is_in_service:
-            self.completeness.end_outage(tier_index, is_kept=True)
-            self.tombstones.scan_again()  # prefix deletes can now reach the tier's entries
-        elif self.count(tier_index):
-            # The tier's entries cannot be read now, so any slot may be missing some.
-            self.completeness.mark_incomplete(self.kept_slots, tier_index)
+            # Update the slots if the tier has gone out of service, or has returned.
+            was_in_service = self._live_generations[tier_index] != NOT_LIVE
+            is_in_service = not self.is_out_of_service(tier_index)
+            self._live_generations[tier_index] = self.tier_health.live[tier_index]
+            if is_in_service and not was_in_service:
+                self.completeness.end_outage(tier_index, is_kept=True)
+                self.tombstones.scan_again()  # prefix deletes can now reach the tier's entries
+            elif was_in_service and not is_in_service and self.count(tier_index):
+                # The tier's entries cannot be read now, so any slot may be missing some.
+                self.completeness.mark_incomplete(self.kept_slots, tier_index)
 
     def keep_disk(self) -> None:
         """Keep the disk's entries although the tier was reset, which would normally discard them.
@@ -1144,7 +1138,7 @@ class EntryStore(Job):
         entry_count = self.count(tier_index)
         self.removed_counts["tier_lost"] += entry_count
         was_in_service = self._live_generations[tier_index] != NOT_LIVE
-        # If the tier was already out of service, `_track_outage` has marked the slots.
+        # If the tier was already out of service, `note_tier_changes` has marked the slots.
         if entry_count and was_in_service:
             self.completeness.mark_incomplete(self.kept_slots)
         self.completeness.end_outage(tier_index, is_kept=False)
