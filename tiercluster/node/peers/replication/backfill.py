@@ -27,6 +27,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
+from typing import cast
 
 from tiercluster.cluster.protocol.messages import Pressure
 from tiercluster.cluster.protocol.routing import slot_of
@@ -344,9 +345,8 @@ class Backfill(Job):
             )
             self.lookup.run(query, now)
 
-        outcomes: list[Outcome]
         (outcomes,) = yield [run]
-        return outcomes
+        return cast("list[Outcome]", outcomes)
 
     def _keys_in_flight(self) -> set[bytes]:
         """Return the keys whose last change may be missing on some holder, or on its disk."""
