@@ -120,30 +120,25 @@ class GuestSlots(Job):
         if not self.slots_to_share:
             return
 
-        self._forget_slots_without_values()
+        # Keep only the slots whose values are still hidden here, or are being handed over.
+        hidden_slots = self.store.ledger_index.suspended_slots.keys()
+        self.slots_to_share &= hidden_slots | self._owner_by_guest_slot.keys()
+
         guest_slots = self.slots_to_share.intersection(self._owner_by_guest_slot)
         if not guest_slots:
             return
 
         if self._can_others_fetch(guest_slots):
-            self._leave_once_fetched(guest_slots, now)
+            # Ask the other nodes in turn whether they have our values, and leave when all have.
+            if self._questions is None:
+                self._questions = self._build_questions(guest_slots)
+            elif not self._questions:  # Every node has said yes.
+                self._leave(guest_slots)
+            elif not self._is_asking and now >= self._ask_at:
+                self._ask_next_question(self._questions, now)
         else:
             # More values are yet to become available, so every node will have to be asked again.
             self._questions = None
-
-    def _leave_once_fetched(self, guest_slots: set[int], now: float) -> None:
-        """Ask the other nodes in turn whether they have our values, and leave when all have."""
-        if self._questions is None:
-            self._questions = self._build_questions(guest_slots)
-        elif not self._questions:  # Every node has said yes.
-            self._leave(guest_slots)
-        elif not self._is_asking and now >= self._ask_at:
-            self._ask_next_question(self._questions, now)
-
-    def _forget_slots_without_values(self) -> None:
-        """Keep only the slots whose values are still hidden here, or are being handed over."""
-        hidden_slots = self.store.ledger_index.suspended_slots.keys()
-        self.slots_to_share &= hidden_slots | self._owner_by_guest_slot.keys()
 
     def _can_others_fetch(self, slots: set[int]) -> bool:
         """Return whether our values in these slots are readable, and the others know of them."""
@@ -231,8 +226,11 @@ class GuestSlots(Job):
         if not self.replica_state.has_same_holders_as(version):
             return RETRY_LATER_ANSWER
 
+        # The other nodes of these slots must know that there are values to fetch. They need the
+        # logs of the keys that have changed, and our notice of the new values.
         slots = set(question.slots)
-        if not self._have_replicas_been_told(slots):
+        have_received_logs = slots.isdisjoint(self.sender.slots_awaiting_logs())
+        if not (have_received_logs and self.returns.are_notices_acknowledged(slots)):
             return RETRY_LATER_ANSWER
 
         # If our disk is out of service, we may never finish fetching, so nobody waits for us.
@@ -242,9 +240,3 @@ class GuestSlots(Job):
             return RETRY_LATER_ANSWER
 
         return ACK
-
-    def _have_replicas_been_told(self, slots: set[int]) -> bool:
-        """Return whether the other nodes of these slots know that there are values to fetch."""
-        # They need the logs of the keys that have changed, and our notice of the new values.
-        have_received_logs = slots.isdisjoint(self.sender.slots_awaiting_logs())
-        return have_received_logs and self.returns.are_notices_acknowledged(slots)

@@ -194,39 +194,8 @@ class Offers:
         offers start over, because a new disk may be missing any row.
         """
         previous_disks = self._other_disks
-        self._other_disks = self._other_disks_by_slot(holders_by_slot)
-        self._find_slots_short_of_disks(holders_by_slot)
 
-        # Normally each row must reach all the other disks. If our own disk is going away, one other
-        # disk is enough, because that member then makes the remaining copies.
-        me = self.view.me
-        is_leaving = me is None or not takes_parts(me)  # It stops, or its disk is not usable.
-        needs_all_disks = me is not None and counts_as_copy(me)
-
-        has_new_role = is_leaving != self.is_leaving or needs_all_disks != self._needs_all_disks
-        if not has_new_role and previous_disks == self._other_disks:
-            return
-
-        was_one_disk_enough = not self._needs_all_disks
-        if needs_all_disks and was_one_disk_enough:
-            # Any of the other disks may have been left out so far, so treat them all as new.
-            previous_disks = [()] * SLOTS
-        self._start_over(previous_disks)
-        self.is_leaving = is_leaving
-        self._needs_all_disks = needs_all_disks
-
-    def _start_over(self, previous_disks: Sequence[tuple[_Disk, ...]]) -> None:
-        """Cancel the offers in progress, and plan to offer the rows to the disks that are new."""
-        self._recheck_changed_slots(previous_disks)
-        self.copy_status = CopyStatus.CHECKING
-        self._eviction_candidates.clear()  # A new disk has not evicted any of these rows.
-        self._current_pass.cancel()
-        self._next_pass_at = -inf
-
-    def _other_disks_by_slot(
-        self, holders_by_slot: Sequence[tuple[str, ...]]
-    ) -> list[tuple[_Disk, ...]]:
-        """Return, for each slot, the disks of its other holders that count as a copy."""
+        # Find, for each slot, the disks of its other holders that count as a copy.
         disk_by_node = {
             member.id: _Disk(member.id, member.incarnation, member.tier(Tier.COLD).generation)
             for member in self.view.map.members
@@ -238,29 +207,9 @@ class Offers:
             holders: tuple(disk_by_node[node] for node in holders if node in disk_by_node)
             for holders in set(holders_by_slot)
         }
-        return [disks_by_holders[holders] for holders in holders_by_slot]
+        self._other_disks = [disks_by_holders[holders] for holders in holders_by_slot]
 
-    def _recheck_changed_slots(self, previous_disks: Sequence[tuple[_Disk, ...]]) -> None:
-        """Queue the slots whose values may now be missing on another disk, to be offered again.
-
-        ``previous_disks`` lists, by slot, the other disks that stored it until now.
-        """
-        disk_pairs = zip(previous_disks, self._other_disks, strict=True)
-        for slot, (previous, current) in enumerate(disk_pairs):
-            if current == previous:
-                continue
-
-            # If every disk had to have each row, only a new disk can be missing any. If one copy
-            # was enough, that copy may have been on a disk that has gone.
-            has_new_disk = not set(previous).issuperset(current)
-            if has_new_disk or not self._needs_all_disks:
-                self._slots_to_recheck.add(slot)
-
-    def _find_slots_short_of_disks(self, holders_by_slot: Sequence[tuple[str, ...]]) -> None:
-        """Work out which of this node's slots have too few copies on other disks, or none at all.
-
-        ``holders_by_slot`` lists the nodes that store each slot.
-        """
+        # Find this node's slots that have too few copies on other disks, or none at all.
         view = self.view
         held_slots = [slot for slot, holders in enumerate(holders_by_slot) if view.node in holders]
 
@@ -276,6 +225,41 @@ class Offers:
             slot for slot in held_slots if are_rows_stranded or not self._other_disks[slot]
         }
 
+        # Normally each row must reach all the other disks. If our own disk is going away, one other
+        # disk is enough, because that member then makes the remaining copies.
+        me = self.view.me
+        is_leaving = me is None or not takes_parts(me)  # It stops, or its disk is not usable.
+        needs_all_disks = me is not None and counts_as_copy(me)
+
+        has_new_role = is_leaving != self.is_leaving or needs_all_disks != self._needs_all_disks
+        if not has_new_role and previous_disks == self._other_disks:
+            return
+
+        was_one_disk_enough = not self._needs_all_disks
+        if needs_all_disks and was_one_disk_enough:
+            # Any of the other disks may have been left out so far, so treat them all as new.
+            previous_disks = [()] * SLOTS
+
+        # Start over, and queue the slots whose values may now be missing on another disk.
+        disk_pairs = zip(previous_disks, self._other_disks, strict=True)
+        for slot, (previous, current) in enumerate(disk_pairs):
+            if current == previous:
+                continue
+
+            # If every disk had to have each row, only a new disk can be missing any. If one copy
+            # was enough, that copy may have been on a disk that has gone.
+            has_new_disk = not set(previous).issuperset(current)
+            if has_new_disk or not self._needs_all_disks:
+                self._slots_to_recheck.add(slot)
+
+        self.copy_status = CopyStatus.CHECKING
+        self._eviction_candidates.clear()  # A new disk has not evicted any of these rows.
+        self._current_pass.cancel()
+        self._next_pass_at = -inf
+
+        self.is_leaving = is_leaving
+        self._needs_all_disks = needs_all_disks
+
     def tick(self, now: float) -> None:
         """Keep offering the rows that may be missing a copy on another node.
 
@@ -290,7 +274,12 @@ class Offers:
         elif not self._current_pass.is_idle:
             self._current_pass.tick(now)
         elif self.rows_to_copy:
-            self._start_pass_if_due(now)
+            # While a member is briefly away, full peers refuse copies. So end the pause early if
+            # such a member has come or gone.
+            expected_back = self.second_copies.members_expected_back(now)
+            if now >= self._next_pass_at or expected_back != self._members_expected_back:
+                self._members_expected_back = expected_back
+                self._current_pass.start(self._offer_all(), now)
 
     def _note_if_all_copied(self, now: float) -> None:
         """Record that all rows have their copies, if nothing is left to offer."""
@@ -304,15 +293,6 @@ class Offers:
         self._eviction_candidates.clear()
         self._next_pass_at = min(self._next_pass_at, now + MIN_PAUSE_S)
 
-    def _start_pass_if_due(self, now: float) -> None:
-        """Start to offer the rows again if the pause is over, or if peers may now accept more."""
-        # While a member is briefly away, full peers refuse copies. So end the pause early if such a
-        # member has come or gone.
-        expected_back = self.second_copies.members_expected_back(now)
-        if now >= self._next_pass_at or expected_back != self._members_expected_back:
-            self._members_expected_back = expected_back
-            self._current_pass.start(self._offer_all(), now)
-
     def _offer_all(self) -> Steps[None]:
         """Offer the other nodes each row that they may be missing, the most valuable rows first.
 
@@ -321,7 +301,14 @@ class Offers:
         """
         started_at = self._now
         settled_before = self._settled_row_count
-        self._forget_vanished_candidates()
+
+        # Forget the candidates for eviction whose rows no longer exist.
+        worths = self._ledger_index.worths
+        self._eviction_candidates = {
+            row_id: offer_at
+            for row_id, offer_at in self._eviction_candidates.items()
+            if worths.get(row_id)
+        }
 
         row_ids = yield from self._find_rows_to_offer()
         failures = Counter[int]()  # how many rows still lack a copy, by the reason (a `RowState`)
@@ -335,20 +322,21 @@ class Offers:
 
         self.copy_status = CopyStatus.LACKING if failures else CopyStatus.COMPLETE
         self.too_large_count = failures[RowState.TOO_LARGE]
-        self._schedule_next_pass(
-            duration_s=self._now - started_at,
-            settled_count=self._settled_row_count - settled_before,
-            failures=failures,
-        )
 
-    def _forget_vanished_candidates(self) -> None:
-        """Forget the candidates for eviction whose rows no longer exist."""
-        worths = self._ledger_index.worths
-        self._eviction_candidates = {
-            row_id: offer_at
-            for row_id, offer_at in self._eviction_candidates.items()
-            if worths.get(row_id)
-        }
+        # The more rows were refused, the later the next pass. Otherwise a peer with a full disk
+        # would be offered the same rows over and over.
+        duration_s = self._now - started_at
+        settled_count = self._settled_row_count - settled_before
+        if settled_count:
+            # Under writes, even a full disk takes a few rows in each pass. So look at the share of
+            # the rows that were refused, and not only at whether any row was taken.
+            refused_count = failures[RowState.FULL] + failures[RowState.TOO_LARGE]
+            wasted_share = refused_count / (settled_count + failures.total())
+        else:
+            wasted_share = 1.0
+
+        pause_s = PAUSE_FACTOR * wasted_share * duration_s
+        self._next_pass_at = self._now + min(max(pause_s, MIN_PAUSE_S), MAX_PAUSE_S)
 
     def _find_rows_to_offer(self) -> Steps[Iterator[int]]:
         """Return the ids of the rows that may be missing a copy, the most valuable first.
@@ -379,29 +367,6 @@ class Offers:
             row_id for band in sorted(ids_by_band, reverse=True) for row_id in ids_by_band[band]
         )
 
-    def _schedule_next_pass(
-        self, *, duration_s: float, settled_count: int, failures: Counter[int]
-    ) -> None:
-        """Schedule the next pass of offers: the more rows were refused, the later.
-
-        Otherwise a peer with a full disk would be offered the same rows over and over.
-
-        Args:
-            duration_s: How long this pass took.
-            settled_count: How many rows no longer need a copy.
-            failures: By `RowState`, how many rows are still missing a copy.
-        """
-        if settled_count:
-            # Under writes, even a full disk takes a few rows in each pass. So look at the share of
-            # the rows that were refused, and not only at whether any row was taken.
-            refused_count = failures[RowState.FULL] + failures[RowState.TOO_LARGE]
-            wasted_share = refused_count / (settled_count + failures.total())
-        else:
-            wasted_share = 1.0
-
-        pause_s = PAUSE_FACTOR * wasted_share * duration_s
-        self._next_pass_at = self._now + min(max(pause_s, MIN_PAUSE_S), MAX_PAUSE_S)
-
     def _stop_offering(self, row_id: int) -> None:
         """Stop offering a row, because it has all its copies, needs none, or cannot get any."""
         self._ledger_index.worths.note_copies(row_id, is_lacking=False)
@@ -431,24 +396,7 @@ class Offers:
 
         Rows that are unreadable, or need not be offered now, are left out.
         """
-        locations = self._locate_rows(row_ids)
-        fetched = yield from self._read_records(list(locations.values()))
-
-        ids_by_key = {}
-        for row_id, (slot, address) in locations.items():
-            record = fetched[address]
-            if not isinstance(record, Record):
-                continue  # The read has failed.
-
-            if self._is_current(record, slot, row_id):
-                ids_by_key[record.key] = row_id
-            else:
-                self._stop_offering(row_id)
-
-        return ids_by_key
-
-    def _locate_rows(self, row_ids: list[int]) -> dict[int, NeedsFetch]:
-        """Return, by id, where on disk each of these rows is, if it should be offered now."""
+        # Find where on disk the rows are that should be offered now.
         locations: dict[int, NeedsFetch] = {}
         for row_id in row_ids:
             slot = _slot_of_row(row_id)
@@ -462,14 +410,11 @@ class Offers:
             if still_exists and earliest_offer_at <= self._now:
                 locations[row_id] = NeedsFetch(slot, address_of_row(row_id))
 
-        return locations
-
-    def _read_records(self, locations: list[NeedsFetch]) -> Steps[Fetched]:
-        """Read the keys and metadata at these locations on disk, and return them by address."""
+        # Read their keys and metadata.
         fetched = Fetched()
         finish_times: list[float] = []  # gets its only item when the read has finished
         reading = Reading(
-            locations,
+            list(locations.values()),
             fetched,
             finish_times.append,
             self._now + DEFAULT_READ_TIMEOUT_S,
@@ -480,7 +425,19 @@ class Offers:
         # Pause this generator for at least one tick, and then until the disk has answered.
         yield [self._current_pass.next_tick]
         yield from self._current_pass.until(lambda: bool(finish_times))
-        return fetched
+
+        ids_by_key = {}
+        for row_id, (slot, address) in locations.items():
+            record = fetched[address]
+            if not isinstance(record, Record):
+                continue  # The read has failed.
+
+            if self._is_current(record, slot, row_id):
+                ids_by_key[record.key] = row_id
+            else:
+                self._stop_offering(row_id)
+
+        return ids_by_key
 
     def _is_current(self, record: Record, slot: int, row_id: int) -> bool:
         """Return whether a row from disk is still current: not replaced, deleted or expired."""
@@ -501,9 +458,28 @@ class Offers:
         Returns:
             One reason (a `RowState`) for each row that is still missing a copy.
         """
-        rows_to_evict_if_refused = self._select_rows_to_evict_if_refused(rows)
+        # A peer has reported evicting the keys that `evict_if_refused` has scheduled. If it now
+        # refuses those rows for lack of room, they are evicted here too, so that a value has all
+        # its copies or none.
+        scheduled_at = self._eviction_candidates
+        rows_to_evict_if_refused = {
+            key: row_id
+            for key, row_id in rows.items()
+            if row_id in scheduled_at and scheduled_at[row_id] <= self._now
+        }
+
         reason_by_key = yield from self._offer_until_fetched(rows, are_last_copies=False)
-        self._evict_refused(rows_to_evict_if_refused, reason_by_key)  # also removes their reasons
+
+        # Give up the scheduled rows that a full peer has refused.
+        ledger = self._ledger_index
+        for key, row_id in rows_to_evict_if_refused.items():
+            if reason_by_key.get(key) == RowState.FULL and ledger.is_open:
+                del reason_by_key[key]
+                self._settled_row_count += 1
+                self._evict_unless_rewritten(key, row_id)
+
+            if key not in reason_by_key:
+                self._eviction_candidates.pop(row_id, None)
 
         # A node that is leaving tries again, and tells the peers that no other copy will remain.
         if reason_by_key and self.is_leaving:
@@ -511,19 +487,6 @@ class Offers:
             reason_by_key = yield from self._offer_last_copies(uncopied_rows)
 
         return list(reason_by_key.values())
-
-    def _select_rows_to_evict_if_refused(self, rows: dict[bytes, int]) -> dict[bytes, int]:
-        """Return those of ``rows`` that `evict_if_refused` has scheduled, and whose time has come.
-
-        A peer has reported evicting their keys. If it now refuses the rows for lack of room, they
-        are evicted here too, so that a value has all its copies or none.
-        """
-        scheduled_at = self._eviction_candidates
-        return {
-            key: row_id
-            for key, row_id in rows.items()
-            if row_id in scheduled_at and scheduled_at[row_id] <= self._now
-        }
 
     def _offer_last_copies(self, rows: dict[bytes, int]) -> Steps[dict[bytes, int]]:
         """As a leaving node, offer refused rows again, and say that they are the last copies.
@@ -549,24 +512,6 @@ class Offers:
                 self._ledger_index.counts["lost_in_handover"] += 1
 
         return failures
-
-    def _evict_refused(self, row_ids: dict[bytes, int], failures: dict[bytes, int]) -> None:
-        """Evict the local copies of recently written values that a full peer has refused.
-
-        Args:
-            row_ids: By key, the ids of the rows that `evict_if_refused` has scheduled.
-            failures: The peers' reply for each key that is still missing a copy. The keys that are
-                given up here are removed from it.
-        """
-        ledger = self._ledger_index
-        for key, row_id in row_ids.items():
-            if failures.get(key) == RowState.FULL and ledger.is_open:
-                del failures[key]
-                self._settled_row_count += 1
-                self._evict_unless_rewritten(key, row_id)
-
-            if key not in failures:
-                self._eviction_candidates.pop(row_id, None)
 
     def _evict_unless_rewritten(self, key: bytes, row_id: int) -> None:
         """Evict a row, unless its key was written again while the row was being offered."""
@@ -622,7 +567,12 @@ class Offers:
 
     def _wait_for_fetching(self, rows: dict[bytes, int]) -> Steps[None]:
         """Give the peers time to fetch these rows, and wait until more background work is due."""
-        ask_again_at = self._now + self._poll_interval_s(rows)
+        # Wait about half of the time that the transfer is expected to take.
+        worths = self._ledger_index.worths
+        size_bytes = sum(bytes_of_worth(worths.get(row_id)) for row_id in rows.values())
+        transfer_s = self._throttle.pause_s(estimate_work_s(size_bytes, len(rows)), self._now)
+        ask_again_at = self._now + max(min(transfer_s, OFFER_TIMEOUT_S) / 2, POLL_S)
+
         while self._now < max(ask_again_at, self._throttle.next_batch_at):
             yield [self._current_pass.next_tick]
 
@@ -656,16 +606,6 @@ class Offers:
 
         return failures
 
-    def _poll_interval_s(self, rows: dict[bytes, int]) -> float:
-        """Return the seconds to wait before asking again whether peers have fetched these values.
-
-        The wait is about half of the time that the transfer is expected to take.
-        """
-        worths = self._ledger_index.worths
-        size_bytes = sum(bytes_of_worth(worths.get(row_id)) for row_id in rows.values())
-        transfer_s = self._throttle.pause_s(estimate_work_s(size_bytes, len(rows)), self._now)
-        return max(min(transfer_s, OFFER_TIMEOUT_S) / 2, POLL_S)
-
     def _offer_once(
         self, rows: dict[bytes, int], are_last_copies: bool
     ) -> Steps[dict[bytes, set[int]]]:
@@ -675,7 +615,18 @@ class Offers:
         With ``are_last_copies``, this node is leaving and may have the only copies.
         """
         worths = self._ledger_index.worths
-        keys_by_node = self._group_by_recipient(rows, are_last_copies)
+
+        # Choose the keys to offer to each peer. A last copy is offered to only one peer.
+        keys_by_node = defaultdict[str, list[bytes]](list)
+        for key, row_id in rows.items():
+            if not self._ledger_index.worths.get(row_id):
+                continue  # The row no longer exists.
+
+            disks = self._other_disks[_slot_of_row(row_id)]
+            if are_last_copies:
+                disks = disks[:1]
+            for disk in disks:
+                keys_by_node[disk.node].append(key)
 
         requests = []
         for node, keys in keys_by_node.items():
@@ -698,20 +649,3 @@ class Offers:
                 states_by_key[key].add(state)
 
         return states_by_key
-
-    def _group_by_recipient(
-        self, rows: dict[bytes, int], are_last_copies: bool
-    ) -> dict[str, list[bytes]]:
-        """Return the keys to offer to each peer. A last copy is offered to only one peer."""
-        keys_by_node = defaultdict[str, list[bytes]](list)
-        for key, row_id in rows.items():
-            if not self._ledger_index.worths.get(row_id):
-                continue  # The row no longer exists.
-
-            disks = self._other_disks[_slot_of_row(row_id)]
-            if are_last_copies:
-                disks = disks[:1]
-            for disk in disks:
-                keys_by_node[disk.node].append(key)
-
-        return keys_by_node

@@ -106,7 +106,18 @@ class Peering(Job):
         Args:
             only_persistent: Include only the keys that have a value in this node's ledger.
         """
-        changes_by_slot = self._unconfirmed_changes(only_persistent=only_persistent)
+        # Begin with the writes and the deletes by prefix that a replica may be missing.
+        store = self._store
+        keys, prefix_deletes = self._sender.changes_in_flight()
+        changes_by_slot = defaultdict[int, ChangedKeys](ChangedKeys)
+
+        for key, slot in zip(keys, slots_of(keys), strict=True):
+            if not only_persistent or store.ledger_index.find(key, slot):
+                changes_by_slot[slot].add_key(store.hashes.fingerprint_of(key))
+
+        for delete in prefix_deletes:
+            for slot in delete.slots:
+                changes_by_slot[slot].add_prefix(delete.selector, delete.version)
 
         # Add the changes that were unconfirmed when this node last stopped.
         for slot, changes in self._in_flight_at_stop.items():
@@ -120,22 +131,6 @@ class Peering(Job):
         slots_awaiting_logs = self._sender.slots_awaiting_logs()
         for slot in self._changes_in_unconfirmed_logs.keys() & slots_awaiting_logs:
             changes_by_slot[slot].update(self._changes_in_unconfirmed_logs[slot])
-
-        return changes_by_slot
-
-    def _unconfirmed_changes(self, *, only_persistent: bool) -> defaultdict[int, ChangedKeys]:
-        """Return, by slot, the writes and the deletes by prefix that a replica may be missing."""
-        store = self._store
-        keys, prefix_deletes = self._sender.changes_in_flight()
-        changes_by_slot = defaultdict[int, ChangedKeys](ChangedKeys)
-
-        for key, slot in zip(keys, slots_of(keys), strict=True):
-            if not only_persistent or store.ledger_index.find(key, slot):
-                changes_by_slot[slot].add_key(store.hashes.fingerprint_of(key))
-
-        for delete in prefix_deletes:
-            for slot in delete.slots:
-                changes_by_slot[slot].add_prefix(delete.selector, delete.version)
 
         return changes_by_slot
 
@@ -232,23 +227,24 @@ class Peering(Job):
         # The logs that the previous process has saved are valid for this one map only.
         saved_logs = self._saved_logs
         self._saved_logs = {}
-        self._review_need_for_logs(old, new, now)
+
+        # Keep the logs while any member is away, and for a little longer.
+        self._discard_logs_at = inf if _is_anybody_away(new) else now + LOG_RETENTION_S
+        self._note_absences()
+
+        # The logs are useless if this node has stopped receiving writes, or if an operator has
+        # replaced the voters by force, which starts a new history of the map.
+        was_reconfigured_by_force = new.recovery != old.recovery
+        if was_reconfigured_by_force or not is_storing_slots:
+            self._logs.clear()
 
         have_holders_changed = new.holders_version > old.version
         if not have_holders_changed:
             return []
 
         moved_slots = self._update_logs(old, new)
-        self._merge_history_of_last_stop(moved_slots, saved_logs)
 
-        owned_slots = [slot for slot in moved_slots if self._store.owned[slot]]
-        slots_with_losses = self._note_losses()
-        return self._restore_and_export({*owned_slots, *slots_with_losses})
-
-    def _merge_history_of_last_stop(
-        self, moved_slots: list[int], saved_logs: Mapping[int, SlotHistory]
-    ) -> None:
-        """Continue the logs that the previous process has saved, after `_update_logs` has run."""
+        # Continue the logs that the previous process has saved.
         for slot in saved_logs.keys() & moved_slots:
             self._logs[slot].prepend_saved(saved_logs[slot])
 
@@ -257,18 +253,9 @@ class Peering(Job):
         if not self._store.is_frozen_for_shutdown:
             self._in_flight_at_stop = {}
 
-    def _review_need_for_logs(self, old: TierMap, new: TierMap, now: float) -> None:
-        """Decide from a new tier map for how long to keep the logs of changed keys."""
-        # Keep the logs while any member is away, and for a little longer.
-        self._discard_logs_at = inf if _is_anybody_away(new) else now + LOG_RETENTION_S
-        self._note_absences()
-
-        # The logs are useless if this node has stopped receiving writes, or if an operator has
-        # replaced the voters by force, which starts a new history of the map.
-        holds_slots = bool(self._replica_state.incarnation)
-        was_reconfigured_by_force = new.recovery != old.recovery
-        if was_reconfigured_by_force or not holds_slots:
-            self._logs.clear()
+        owned_slots = [slot for slot in moved_slots if self._store.owned[slot]]
+        slots_with_losses = self._note_losses()
+        return self._restore_and_export({*owned_slots, *slots_with_losses})
 
     def _update_logs(self, old: TierMap, new: TierMap) -> list[int]:
         """Start, extend or drop each slot's log of changed keys, after nodes have come or gone.
@@ -378,26 +365,14 @@ class Peering(Job):
             self._interval_start_versions[slot], last_commits, change.changes_in_flight.get(slot)
         )
 
-        old_owner_and_departed = (*old_holders[:1], *departed)
-        self._note_gaps_in_log(slot, old_owner_and_departed, change)
-
-    def _note_gaps_in_log(
-        self, slot: int, previous_nodes: Sequence[str], change: _HolderChange
-    ) -> None:
-        """Record in a slot's log whether values, or earlier changes of keys, may be missing.
-
-        ``previous_nodes`` are the slot's previous owner and the nodes that have just left it.
-        """
-        log = self._logs[slot]
-
         # Record if the owner may be missing values, because a returning node restores its old
         # values only then. Values are also missing if they could not be copied from a failed disk.
-        has_any_disk_failed = any(node in change.without_disk for node in previous_nodes)
+        old_owner_and_departed = (*old_holders[:1], *departed)
+        has_any_disk_failed = any(node in change.without_disk for node in old_owner_and_departed)
         if self._is_incomplete_owner(slot) or has_any_disk_failed:
             log.note_owner_incomplete()
 
         # If this node may not know all earlier changes, the log must not claim to list them.
-        is_copy_new = slot in self._replica_state.reset_slots
         may_have_missed_changes = is_copy_new and change.may_have_skipped_maps
         if may_have_missed_changes or self._recovers_from_replica(slot, change.old):
             log.forget_until(log.began)  # up to the start of the current interval
@@ -440,7 +415,11 @@ class Peering(Job):
         if self._changes_in_unconfirmed_logs and not self._sender.slots_awaiting_logs():
             self._changes_in_unconfirmed_logs = {}  # All replicas have received the logs.
 
-        self._discard_logs_if_unneeded(now)
+        # Drop the logs if all members have been back for a while, and none needs to restore.
+        if self._logs:
+            self._note_absences()  # This updates `is_awaited`.
+        if now >= self._discard_logs_at and not self._store.change_log.is_awaited:
+            self._logs.clear()
 
         # If this node has just lost entries, a replica may still have old, hidden copies of them.
         # With the slot's log, the replica can restore those whose keys have not changed.
@@ -448,13 +427,6 @@ class Peering(Job):
         if slots_with_losses:
             logs = self._restore_and_export(slots_with_losses)
             self._sender.send_logs(logs)
-
-    def _discard_logs_if_unneeded(self, now: float) -> None:
-        """Drop the logs if all members have been back for a while, and none needs to restore."""
-        if self._logs:
-            self._note_absences()  # This updates `is_awaited`.
-        if now >= self._discard_logs_at and not self._store.change_log.is_awaited:
-            self._logs.clear()
 
     def _note_absences(self) -> None:
         """Tell the change log whether any member may still need it to restore values."""

@@ -373,9 +373,19 @@ class ReplicationReceiver(Job):
                 is_valid_slot = 0 <= keep.slot < SLOTS
                 if is_valid_slot and self.replica_state.owner_of(keep.slot) == message.node:
                     self.comparisons.unhide_confirmed_entries(keep)
+
         prefix_delete = None
         if message.cleared and message.prefix:
-            prefix_delete = self._apply_clear(message, now)
+            # A prefix delete applies only to the slots that this node replicates for the sender.
+            replicated_slots = {
+                slot
+                for slot, slot_holders in enumerate(self.replica_state.holders_by_slot)
+                if self._node in slot_holders and slot_holders[0] == message.node
+            }
+            slots = sorted(replicated_slots.intersection(message.cleared))
+
+            self.purge.clear(message.prefix, slots, message.cleared_version, now)
+            prefix_delete = Clear(message.prefix, tuple(slots), message.cleared_version)
 
         # 4. Keep track of the changes until they are safe everywhere.
         ledger = self.store.ledger_index
@@ -389,35 +399,19 @@ class ReplicationReceiver(Job):
             self._remember_for_resending(message, batch, prefix_delete)
 
         if message.backfilled:  # These slots have now been copied completely.
-            self._finish_backfill(message, now)
+            self.unchecked_entries.note_backfill_progress(now)
+            self.replica_state.note_backfilled(
+                message.node, message.backfilled, message.loss_number
+            )
+            self.store.end_checks(message.backfilled)
+
+            # Delete a previous owner's writes that the current owner never had. Otherwise this node
+            # could later take over, and serve those values.
+            complete_slots = set(message.backfilled) - self.store.completeness.incomplete
+            for op in self.uncommitted.pop_divergent_writes(complete_slots):
+                self.store.forget(op.key, op.slot)
+
         self.tiering.make_room(now)
-
-    def _apply_clear(self, message: Replicate, now: float) -> Clear:
-        """Apply a message's prefix delete to the slots that this node replicates for its sender.
-
-        Return the prefix delete, limited to those slots.
-        """
-        replicated_slots = {
-            slot
-            for slot, slot_holders in enumerate(self.replica_state.holders_by_slot)
-            if self._node in slot_holders and slot_holders[0] == message.node
-        }
-        slots = sorted(replicated_slots.intersection(message.cleared))
-
-        self.purge.clear(message.prefix, slots, message.cleared_version, now)
-        return Clear(message.prefix, tuple(slots), message.cleared_version)
-
-    def _finish_backfill(self, message: Replicate, now: float) -> None:
-        """Record that the owner has sent all entries of some slots, and delete the leftovers."""
-        self.unchecked_entries.note_backfill_progress(now)
-        self.replica_state.note_backfilled(message.node, message.backfilled, message.loss_number)
-        self.store.end_checks(message.backfilled)
-
-        # Delete a previous owner's writes that the current owner never had. Otherwise this node
-        # could later take over, and serve those values.
-        complete_slots = set(message.backfilled) - self.store.completeness.incomplete
-        for op in self.uncommitted.pop_divergent_writes(complete_slots):
-            self.store.forget(op.key, op.slot)
 
     def _note_required_commit(self, lag: CommitLag, message: Replicate) -> None:
         """Record which disk commit will make a message's changes durable on this replica.

@@ -20,7 +20,7 @@ values have their own reconciler, `store/parts/replicator.py`.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container
 from dataclasses import dataclass
 from itertools import batched
 from math import inf
@@ -177,7 +177,11 @@ class Reconciler(Job):
     def tick(self, now: float) -> None:
         """Share recent reads, report oversized values, and go on offering values to other nodes."""
         if now >= self._period_began_at + RECENT_WRITE_S:
-            self._age_recent_rows(now)
+            # Begin a new period. Rows from before the last period no longer count as recent.
+            self._last_old_row = self._last_row_at_period_start
+            self._last_row_at_period_start = self._ledger_index.last_row
+            self._period_began_at = now
+
             self._mark_slots_partly_stored()
 
         if self.recent_reads.is_due(now):
@@ -189,14 +193,13 @@ class Reconciler(Job):
         self.intake.tick(now)  # Resume any copying that was postponed.
 
         if self._ledger_index.too_large:
-            self._report_too_large()
-        self._offers.tick(now)
+            # Tell the other holders to keep the values that are too large for this node's ledger.
+            keys = list(self._ledger_index.take_too_large().items())
+            # The log may take such an entry, but evicts it without telling the other holders.
+            self.store.completeness.note_partly_stored(slot for _, slot in keys)
+            self._ask_others_to_keep(keys)
 
-    def _age_recent_rows(self, now: float) -> None:
-        """Begin a new period. Rows from before the last period no longer count as recent."""
-        self._last_old_row = self._last_row_at_period_start
-        self._last_row_at_period_start = self._ledger_index.last_row
-        self._period_began_at = now
+        self._offers.tick(now)
 
     def handle(self, args: NoteReads | RowsEvicted | OfferRows | WantRows, now: float) -> Answer:
         """Handle a peer's report of reads or evictions, or its offer of or request for values.
@@ -248,28 +251,22 @@ class Reconciler(Job):
         is_wanted = self._ledger_index.is_used or self.sender.has_replicas
         read_counts = self.recent_reads.pop(now, is_wanted=is_wanted)
         keys_and_slots = list(zip(read_counts, slots_of(list(read_counts)), strict=True))
-        worth_by_key = self._add_to_hit_counts(keys_and_slots, read_counts)
 
-        for node, keys in self._group_by_other_holder(keys_and_slots).items():
-            for batch in batched(keys, MAX_OFFERED_ROWS, strict=False):
-                worths = tuple([worth_by_key[key] for key in batch])
-                self._notify(node, Kind.NOTE_READS, NoteReads(self.view.node, batch, worths))
-
-    def _add_to_hit_counts(self, keys: Keys, read_counts: Mapping[bytes, int]) -> dict[bytes, int]:
-        """Add recent reads to the hit counts of these keys, and return each key's new worth.
-
-        A worth is one integer that packs a persistent entry's hit count, size and computing time.
-        For a key that is not persistent, the returned worth has only the hit count.
-        """
+        # A worth packs a row's hit count, size and computing time into one integer. For a key that
+        # is not persistent, it has only the hit count.
         ledger = self._ledger_index
         worth_by_key = {}
-        for key, slot in keys:
+        for key, slot in keys_and_slots:
             old_worth = ledger.worth(key, slot) if ledger.is_used else 0  # 0 if not persistent
             new_worth = with_hits(old_worth, hits_of_worth(old_worth) + read_counts[key])
             worth_by_key[key] = new_worth
             if old_worth:
                 ledger.note_hits(key, slot, hits_of_worth(new_worth), is_read=True)
-        return worth_by_key
+
+        for node, keys in self._group_by_other_holder(keys_and_slots).items():
+            for batch in batched(keys, MAX_OFFERED_ROWS, strict=False):
+                worths = tuple([worth_by_key[key] for key in batch])
+                self._notify(node, Kind.NOTE_READS, NoteReads(self.view.node, batch, worths))
 
     def _note_reads(self, note: NoteReads, now: float) -> None:
         """As a replica, record the client reads that an owner reports.
@@ -353,16 +350,12 @@ class Reconciler(Job):
             else:
                 others_decide.append((key, slot))
 
-        self._let_others_decide_on_eviction(others_decide)
-        self._ask_others_to_keep(others_must_keep)
-
-    def _let_others_decide_on_eviction(self, keys: Keys) -> None:
-        """Report evicted keys with this disk's size limit, which each holder compares with its own.
-
-        A holder with a similar disk evicts the keys too, and one with room to spare keeps them.
-        """
-        for node, node_keys in self._group_by_other_holder(keys).items():
+        # Each holder compares this disk's size limit with its own. A holder with a similar disk
+        # evicts the keys too, and one with room to spare keeps them.
+        for node, node_keys in self._group_by_other_holder(others_decide).items():
             self._report_evicted(node, node_keys, self.store.budget.reported_limit)
+
+        self._ask_others_to_keep(others_must_keep)
 
     def _ask_others_to_keep(self, keys: Keys) -> None:
         """Report keys that are not on this disk, so that the other holders keep and offer them."""
@@ -382,14 +375,6 @@ class Reconciler(Job):
         has_been_full = self.intake.declined or store.removed_counts["evicted"]
         if unmarked_slots and has_been_full:
             store.completeness.note_partly_stored(unmarked_slots.intersection(store.kept_slots))
-
-    def _report_too_large(self) -> None:
-        """Tell the other holders to keep the values that are too large for this node's ledger."""
-        keys = list(self._ledger_index.take_too_large().items())
-        # The log may take such an entry, but evicts it without telling the other holders.
-        self.store.completeness.note_partly_stored(slot for _, slot in keys)
-
-        self._ask_others_to_keep(keys)
 
     def _report_evicted(self, node: str, keys: list[bytes], disk_state: tuple[int, bool]) -> None:
         """Tell a node that these keys are not on this disk.
@@ -480,11 +465,7 @@ class Reconciler(Job):
             else:
                 states.append(RowState.LACKING)
 
-        self._request_wanted_keys()
-        return bytes(states)
-
-    def _request_wanted_keys(self) -> None:
-        """Request the offered values that this node wants. They always come through their owner."""
+        # Request the values that this node wants. They always come through their owner.
         keys_by_owner = defaultdict[str, list[bytes]](list)
         for key in self.intake.pop_keys_to_request():
             owner = self.replica_state.holders_by_slot[slot_of(key)][0]
@@ -495,3 +476,5 @@ class Reconciler(Job):
                 self.backfill.repair("", keys)  # "" means: fetch them from our own replicas.
             else:
                 self._notify(owner, Kind.WANT_ROWS, WantRows(self.view.node, tuple(keys)))
+
+        return bytes(states)

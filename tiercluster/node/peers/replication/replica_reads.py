@@ -137,7 +137,17 @@ class ReplicaReads:
         Returns:
             False if there is no replica to ask. ``then`` is not called in that case.
         """
-        batches = self._batch_by_replica(keys)
+        # Group the keys by replica, in batches that fit into one message.
+        keys_by_node = defaultdict[str, list[bytes]](list)
+        for key, slot in keys:
+            for node in self.sender.replicas_of(slot):
+                keys_by_node[node].append(key)
+
+        batches = []
+        for node, node_keys in keys_by_node.items():
+            for start in range(0, len(node_keys), MAX_KEYS_PER_REQUEST):
+                batches.append((node, node_keys[start : start + MAX_KEYS_PER_REQUEST]))
+
         pending_replies = len(batches)
         sent_at = now
 
@@ -157,19 +167,6 @@ class ReplicaReads:
         for node, batch in batches:
             self._request_values(node, batch, query, partial(on_reply, node, batch), now)
         return bool(batches)
-
-    def _batch_by_replica(self, keys: Keys) -> list[tuple[str, list[bytes]]]:
-        """Return pairs of a replica and the keys to request from it in one message."""
-        keys_by_node = defaultdict[str, list[bytes]](list)
-        for key, slot in keys:
-            for node in self.sender.replicas_of(slot):
-                keys_by_node[node].append(key)
-
-        batches = []
-        for node, node_keys in keys_by_node.items():
-            for start in range(0, len(node_keys), MAX_KEYS_PER_REQUEST):
-                batches.append((node, node_keys[start : start + MAX_KEYS_PER_REQUEST]))
-        return batches
 
     def _request_values(
         self,
@@ -294,7 +291,24 @@ class ReplicaReads:
             then(([], END_OF_SCAN), now)
             return
 
-        listing = self._begin_listing(prefix, slots, first, slots_by_node, now)
+        # Our latest writes may not have reached the replicas, so their pages may be out of date.
+        # Note those keys now, and whether each exists, to correct the pages when they arrive.
+        changed_keys = self.sender.unconfirmed_keys(set(slots), now)
+        unconfirmed_keys = {
+            key: exists for key, exists in changed_keys.items() if key.startswith(prefix)
+        }
+
+        is_backfill = not prefix  # A client's scan always has a prefix.
+        listing = _KeyListing(
+            is_backfill=is_backfill,
+            slots=slots,
+            first=first,
+            replica_count=len(slots_by_node),
+            replica_count_by_slot=Counter(chain.from_iterable(slots_by_node.values())),
+            unconfirmed_keys=unconfirmed_keys,
+            unconfirmed_clears=() if is_backfill else self.sender.unconfirmed_clears(),
+            pending_replies=len(slots_by_node),
+        )
 
         def on_reply(reply: Reply | None, now: float) -> None:
             if reply is not None and isinstance(reply.fields, ReplicaPage):
@@ -308,55 +322,17 @@ class ReplicaReads:
             request = ReplicaKeys(
                 prefix, tuple(node_slots), slot=first_slot, key_hash=first_hash, most=max_entries
             )
-            self._request_keys(node, request, on_reply, now)
-
-    def _request_keys(
-        self,
-        node: str,
-        request: ReplicaKeys,
-        on_reply: Callable[[Reply | None, float], None],
-        now: float,
-    ) -> None:
-        """Ask one replica for a page of keys. ``on_reply`` gets None if that fails or times out."""
-        is_sent = self.peers.send(
-            node,
-            Kind.REPLICA_KEYS,
-            request,
-            b"",
-            on_reply,
-            now,
-            min_timeout_s=DEFAULT_READ_TIMEOUT_S,
-        )
-        if not is_sent:
-            on_reply(None, now)
-
-    def _begin_listing(
-        self,
-        prefix: bytes,
-        slots: Sequence[int],
-        first: int,
-        slots_by_node: dict[str, list[int]],
-        now: float,
-    ) -> _KeyListing:
-        """Prepare to collect pages of keys from the replicas in ``slots_by_node``."""
-        # Our latest writes may not have reached the replicas, so their pages may be out of date.
-        # Note those keys now, and whether each exists, to correct the pages when they arrive.
-        changed_keys = self.sender.unconfirmed_keys(set(slots), now)
-        unconfirmed_keys = {
-            key: exists for key, exists in changed_keys.items() if key.startswith(prefix)
-        }
-
-        is_backfill = not prefix  # A client's scan always has a prefix.
-        return _KeyListing(
-            is_backfill=is_backfill,
-            slots=slots,
-            first=first,
-            replica_count=len(slots_by_node),
-            replica_count_by_slot=Counter(chain.from_iterable(slots_by_node.values())),
-            unconfirmed_keys=unconfirmed_keys,
-            unconfirmed_clears=() if is_backfill else self.sender.unconfirmed_clears(),
-            pending_replies=len(slots_by_node),
-        )
+            is_sent = self.peers.send(
+                node,
+                Kind.REPLICA_KEYS,
+                request,
+                b"",
+                on_reply,
+                now,
+                min_timeout_s=DEFAULT_READ_TIMEOUT_S,
+            )
+            if not is_sent:
+                on_reply(None, now)
 
     def _finish_listing(self, listing: _KeyListing) -> tuple[list[bytes], int] | None:
         """Combine the pages of keys that the replicas have sent.
@@ -509,6 +485,17 @@ class ReplicaAnswers:
                 return _NO_REPLICA
             return self._build_answer(request, outcomes, is_divergent, now)
 
+        is_background_work = bool(request.step_bytes)  # That is done in small steps.
+        if is_background_work:
+            max_bytes = min(request.step_bytes, self._throttle.batch_limits(now).size_bytes)
+        else:
+            max_bytes = BYTES_PER_TURN
+
+        # Unless it is reported as such, an entry in a failed tier is a miss.
+        must_report_failed_tiers = request.must_be_sure or (
+            request.is_backfill and not self.skips_failed_tiers(now)
+        )
+
         wants_only_metadata = request.heads
         query = Query(
             keys=list(zip(request.keys, slots, strict=True)),
@@ -516,23 +503,10 @@ class ReplicaAnswers:
             origin=origin,
             until=now + DEFAULT_READ_TIMEOUT_S / 2,
             metadata_only=wants_only_metadata and not any(is_divergent),
-            max_bytes=self._max_answer_bytes(request, now),
-            reports_out_of_service=self._must_report_failed_tiers(request, now),
+            max_bytes=max_bytes,
+            reports_out_of_service=must_report_failed_tiers,
         )
         return self.lookup.run(query, now)
-
-    def _max_answer_bytes(self, request: ReplicaGet, now: float) -> int:
-        """Return how many bytes to read for a request. Background work is done in small steps."""
-        is_background_work = bool(request.step_bytes)
-        if is_background_work:
-            return min(request.step_bytes, self._throttle.batch_limits(now).size_bytes)
-        return BYTES_PER_TURN
-
-    def _must_report_failed_tiers(self, request: ReplicaGet, now: float) -> bool:
-        """Return whether an entry in a failed tier is reported as such, instead of as a miss."""
-        if request.must_be_sure:
-            return True
-        return request.is_backfill and not self.skips_failed_tiers(now)
 
     def _build_answer(
         self, request: ReplicaGet, outcomes: list[Outcome], is_divergent: list[bool], now: float
@@ -583,7 +557,20 @@ class ReplicaAnswers:
                 self.outbox.answer(origin, RETRY_LATER_ANSWER)
                 return
             keys, end = page
-            self.outbox.answer(origin, (OK, self._build_page(slots, keys, end), b""))
+
+            # The reply also names the slots in which this node has permanently lost entries, so
+            # that the owner can count a loss.
+            next_slot, next_hash = split_page_end(end)
+            reply = ReplicaPage(
+                keys=tuple(keys),
+                lacking=tuple(slot for slot in slots if self.completeness.has_permanent_loss(slot)),
+                slot=next_slot,
+                key_hash=next_hash,
+                complete_slots=tuple(
+                    slot for slot in slots if slot not in self.completeness.incomplete
+                ),
+            )
+            self.outbox.answer(origin, (OK, reply, b""))
 
         # Only a backfill, which has no prefix, waits for tiers that are out of service.
         is_backfill = not request.prefix
@@ -596,20 +583,3 @@ class ReplicaAnswers:
         )
         self.walk.keys(listing, on_listed, now)
         return None
-
-    def _build_page(self, slots: list[int], keys: list[bytes], end: int) -> ReplicaPage:
-        """Build the reply for a page of keys that ends at the position ``end``.
-
-        The reply also names the slots in which this node has permanently lost entries, so that the
-        owner can count a loss.
-        """
-        next_slot, next_hash = split_page_end(end)
-        return ReplicaPage(
-            keys=tuple(keys),
-            lacking=tuple(slot for slot in slots if self.completeness.has_permanent_loss(slot)),
-            slot=next_slot,
-            key_hash=next_hash,
-            complete_slots=tuple(
-                slot for slot in slots if slot not in self.completeness.incomplete
-            ),
-        )

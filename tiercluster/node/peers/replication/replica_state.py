@@ -216,7 +216,12 @@ class ReplicaState:
         has_skipped_maps = not new.follows(old)
         may_have_missed_writes = has_skipped_maps and not new.has_kept_slots(self._node, old)
 
-        starts_empty = self._must_start_empty(me, old)
+        # This node drops all its slots whenever it rejoins. It also does if any newer map has
+        # declared its entries invalid, for example because all its storage tiers had failed.
+        has_rejoined = me.incarnation != self.incarnation
+        is_first_map = old.version == 0
+        was_emptied = not is_first_map and me.emptied_version > old.version
+        starts_empty = has_rejoined or was_emptied
         if starts_empty:
             self._drop_all()
             self.incarnation = me.incarnation
@@ -229,17 +234,6 @@ class ReplicaState:
             old, me, may_have_missed_writes=may_have_missed_writes, starts_empty=starts_empty
         )
         return True
-
-    def _must_start_empty(self, me: Member, old: TierMap) -> bool:
-        """Return whether this node must drop all its slots before it applies the new map.
-
-        It must whenever it rejoins. It also must if any map after ``old`` has declared its entries
-        invalid, for example because all its storage tiers had failed.
-        """
-        has_rejoined = me.incarnation != self.incarnation
-        is_first_map = old.version == 0
-        was_emptied = not is_first_map and me.emptied_version > old.version
-        return has_rejoined or was_emptied
 
     def _should_store_slots(self, me: Member) -> bool:
         """Return whether the member with our id is this process, and serves or is being filled."""
@@ -278,27 +272,19 @@ class ReplicaState:
 
         self._update_local_copies(old_holders_by_slot, may_have_missed_writes, old)
         self.count_lost(lost_slots)
-        self._record_losses_on_departed_nodes(old_holders_by_slot)
 
-    def _record_losses_on_departed_nodes(self, old_holders_by_slot: Choices) -> None:
-        """Note the slots that may have lost values because another node has stopped storing them.
-
-        If this node's disk was too small for a slot, some values existed only on the other nodes.
-        Those values are out of reach once such a node is offline. ``old_holders_by_slot`` lists the
-        nodes that stored each slot under the previous tier map.
-        """
+        # If this node's disk was too small for a slot, some values existed only on the other nodes.
+        # Those values are out of reach once such a node is offline.
         offline_nodes_with_data = {
             member.id
             for member in self._map.members
             if not member.serves and member.may_keep_last_copies
         }
-
         affected_slots = []
         for slot in self._completeness.partly_stored:  # the slots that did not fit here in full
             former_holders = set(old_holders_by_slot[slot]) - set(self.holders_by_slot[slot])
             if former_holders & offline_nodes_with_data:
                 affected_slots.append(slot)
-
         self._completeness.note_unaccounted(affected_slots)
 
     def _use_holders(self, tier_map: TierMap, guest_slots: Iterable[int]) -> None:
@@ -485,18 +471,16 @@ class ReplicaState:
                 may_have_missed_writes=may_have_missed_writes,
                 has_skipped_maps=has_skipped_maps,
             )
-            if event is not None:
-                self.epoch = next_epoch
-                self._apply_event(slot, event)
+            if event is None:
+                continue
 
-    def _apply_event(self, slot: int, event: CopyEvent) -> None:
-        """Update this node's copy of a slot that it has gained, or whose owner has changed."""
-        if event is CopyEvent.OWNER_REPLACED:
-            # The entries stay valid. But the new owner may have writes that we never saw, so we can
-            # no longer tell whether a retried write has been applied.
-            self._forget_writes(slot, event)
-        else:
-            self._reset_copy(slot, event)
+            self.epoch = next_epoch
+            if event is CopyEvent.OWNER_REPLACED:
+                # The entries stay valid. But the new owner may have writes that we never saw, so
+                # we can no longer tell whether a retried write has been applied.
+                self._forget_writes(slot, event)
+            else:
+                self._reset_copy(slot, event)
 
     def _event_for(
         self,
@@ -519,16 +503,22 @@ class ReplicaState:
         if self._node not in old_holders:  # The slot is new here.
             return self._gained_event(slot, old_holders, has_skipped_maps=has_skipped_maps)
 
-        # A copy that may have missed writes is treated like a new one.
         old_owner = old_holders[0]
         owner = self.owner_of(slot)
-        is_outdated = self._is_outdated_by_skip(
-            old_owner,
-            owner,
-            may_have_missed_writes=may_have_missed_writes,
-            has_skipped_maps=has_skipped_maps,
-        )
-        if is_outdated:
+
+        # A replica must start over after a gap, even if the holders look the same:
+        # 1. We replicate a slot of A, and fall behind with the map.
+        # 2. A marks us out of sync, acknowledges writes without us, and takes us back.
+        # 3. A snapshot brings us the last map only, in which nothing seems to have changed.
+        # An owner can ignore skipped maps: no other node can have served the slot before the owner
+        # had confirmed the map that moved it.
+        is_still_owner = old_owner == self._node and owner == self._node
+        if may_have_missed_writes and not is_still_owner:
+            return self._gained_event(slot, old_holders, has_skipped_maps=has_skipped_maps)
+
+        # The changes that a new owner resends cover only a change of owner that both nodes saw.
+        has_another_owner = owner not in (self._node, old_owner)
+        if has_skipped_maps and has_another_owner:
             return self._gained_event(slot, old_holders, has_skipped_maps=has_skipped_maps)
 
         if self._must_give_way_to_other_copy(slot, old_holders, old):
@@ -554,33 +544,6 @@ class ReplicaState:
         old_owner = old_holders[0]
         remaining_holders = [node for node in self.holders_by_slot[slot] if node in old_holders]
         return _choose_source_replica(remaining_holders, slot, old_owner, old) != self._node
-
-    def _is_outdated_by_skip(
-        self, old_owner: str, owner: str, *, may_have_missed_writes: bool, has_skipped_maps: bool
-    ) -> bool:
-        """Return whether this node's copy of a slot may have missed writes during skipped maps.
-
-        A node that falls behind receives only the newest tier map, and not those in between.
-
-        Args:
-            old_owner: The slot's owner in the previous map that this node applied.
-            owner: The slot's owner now.
-            may_have_missed_writes: This node has skipped maps that may have taken its slots away.
-            has_skipped_maps: It has skipped any map, even one that left its slots alone.
-        """
-        # A replica must start over after a gap, even if the holders look the same:
-        # 1. We replicate a slot of A, and fall behind with the map.
-        # 2. A marks us out of sync, acknowledges writes without us, and takes us back.
-        # 3. A snapshot brings us the last map only, in which nothing seems to have changed.
-        # An owner can ignore skipped maps: no other node can have served the slot before the owner
-        # had confirmed the map that moved it.
-        is_still_owner = old_owner == self._node and owner == self._node
-        if may_have_missed_writes and not is_still_owner:
-            return True
-
-        # The changes that a new owner resends cover only a change of owner that both nodes saw.
-        has_another_owner = owner not in (self._node, old_owner)
-        return has_skipped_maps and has_another_owner
 
     def _gained_event(
         self, slot: int, old_holders: tuple[str, ...], *, has_skipped_maps: bool
