@@ -172,42 +172,16 @@ class Heartbeats:
         owner when the old owner has stopped serving, which is called confirming the map.
         """
         view = self._view
-        rejoined = self._members_with_new_incarnation()
-        self._update_ping_targets()
-        self._forget_old_measurements(rejoined)
 
-        # A member that has rejoined has forgotten the leases that it granted, so they are void.
-        for member in rejoined:
-            self._lease.joined(member.id, member.since_version)
-        needed_count = self._count_grants_needed()
-        self._lease.use_map(view.version, self._grantors, needed_count, now, view.map.is_on_etcd)
-
-        # If this node is a grantor itself, it may be able to confirm the new map at once.
-        self._grants.use_map(now)
-        self._confirm_map_if_safe(now)
-
-        if self._are_grantors_waiting_for_us(rejoined):
-            self.are_extra_pings_due = True  # Do not make them wait for the next heartbeat.
-
-    def _are_grantors_waiting_for_us(self, rejoined: list[Member]) -> bool:
-        """Return whether the nodes that grant leases must hear that we have applied the new map."""
-        view = self._view
-        have_slots_moved = view.map.ring_version != view.previous.ring_version
-        has_grantor_rejoined = any(member.id in self._grantors for member in rejoined)
-        return have_slots_moved or view.has_new_grantors or has_grantor_rejoined
-
-    def _members_with_new_incarnation(self) -> list[Member]:
-        """Return the members that have joined, or joined again, since the previous tier map."""
-        old_incarnations = {member.id: member.incarnation for member in self._view.previous.members}
-        return [
+        # Find the members that have joined, or joined again, since the previous tier map.
+        old_incarnations = {member.id: member.incarnation for member in view.previous.members}
+        rejoined = [
             member
-            for member in self._view.map.members
+            for member in view.map.members
             if member.incarnation != old_incarnations.get(member.id)
         ]
 
-    def _update_ping_targets(self) -> None:
-        """Recompute from the current tier map the lists of members that this node contacts."""
-        view = self._view
+        # Recompute the lists of members that this node contacts.
         own_id = self._settings.id
         self._grantors = [node for node in view.others_up if node in view.lease_grantors]
         self._out_of_sync = [
@@ -220,12 +194,10 @@ class Heartbeats:
         ]
         self._neighbours = neighbours(own_id, view.others_up)
         self._is_leading_planned_work = self._leads_planned_work()
-
         self.cluster_info.use_map()
 
-    def _forget_old_measurements(self, rejoined: list[Member]) -> None:
-        """Drop the timings that were recorded for members which have left or restarted."""
-        present_ids = {member.id for member in self._view.map.present}
+        # Drop the timings that were recorded for members which have left or restarted.
+        present_ids = {member.id for member in view.map.present}
         for node in self._round_trips.keys() - present_ids:
             del self._round_trips[node]
 
@@ -236,7 +208,23 @@ class Heartbeats:
         }
 
         rejoined_ids = {member.id for member in rejoined}
-        self._renewals.forget_all_except(set(self._view.others_up) - rejoined_ids)
+        self._renewals.forget_all_except(set(view.others_up) - rejoined_ids)
+
+        # A member that has rejoined has forgotten the leases that it granted, so they are void.
+        for member in rejoined:
+            self._lease.joined(member.id, member.since_version)
+        needed_count = self._count_grants_needed()
+        self._lease.use_map(view.version, self._grantors, needed_count, now, view.map.is_on_etcd)
+
+        # If this node is a grantor itself, it may be able to confirm the new map at once.
+        self._grants.use_map(now)
+        self._confirm_map_if_safe(now)
+
+        # The grantors may be waiting to hear that we have applied the new map.
+        have_slots_moved = view.map.ring_version != view.previous.ring_version
+        has_grantor_rejoined = any(member.id in self._grantors for member in rejoined)
+        if have_slots_moved or view.has_new_grantors or has_grantor_rejoined:
+            self.are_extra_pings_due = True  # Do not make them wait for the next heartbeat.
 
     def _count_grants_needed(self) -> int:
         """Return how many other nodes must grant this node's lease before it may serve."""
@@ -445,18 +433,15 @@ class Heartbeats:
         if self._lease.is_missing_grantors(now):
             missing += [node for node in self._view.lease_grantors if node != self._settings.id]
 
-        for node in dict.fromkeys(self._take_next_missing(missing)):  # without duplicates
+        # If too many are missing, they take turns.
+        if len(missing) > MAX_MISSING_PER_BEAT:
+            start = self._next_missing_index % len(missing)
+            self._next_missing_index += MAX_MISSING_PER_BEAT
+            rotated = missing[start:] + missing[:start]
+            missing = rotated[:MAX_MISSING_PER_BEAT]
+
+        for node in dict.fromkeys(missing):  # without duplicates
             self.cluster_info.send(node, now)
-
-    def _take_next_missing(self, missing: list[str]) -> list[str]:
-        """Return a limited number of the missing members. The next call returns the next ones."""
-        if len(missing) <= MAX_MISSING_PER_BEAT:
-            return missing
-
-        start = self._next_missing_index % len(missing)
-        self._next_missing_index += MAX_MISSING_PER_BEAT
-        rotated = missing[start:] + missing[:start]
-        return rotated[:MAX_MISSING_PER_BEAT]
 
     def _ping(
         self, nodes: list[str], now: float, is_fully_synced: bool, wants_ping_back: bool = False
@@ -472,14 +457,7 @@ class Heartbeats:
             return
 
         self._sender.contact.start_silence_timers(nodes, now)
-        ping = self._build_ping(now, is_fully_synced, wants_ping_back)
-        for node in nodes:
-            self._outbox.append(ToPeer(node, Kind.PEER_PING, ping, b"", 0))
-            self._renewals.pinged(node, now)
-
-    def _build_ping(self, now: float, is_fully_synced: bool, wants_ping_back: bool) -> Ping:
-        """Describe this node's current state in a ping."""
-        return Ping(
+        ping = Ping(
             node=self._settings.id,
             incarnation=self._ownership.incarnation,
             sent_ms=int(now * 1000),
@@ -497,6 +475,9 @@ class Heartbeats:
             progress=self._progress,
             keeps_last_copies=self._keeps_last_copies,
         )
+        for node in nodes:
+            self._outbox.append(ToPeer(node, Kind.PEER_PING, ping, b"", 0))
+            self._renewals.pinged(node, now)
 
     def ping_back(self, node: str, now: float, is_fully_synced: bool) -> None:
         """Send the ping that a member has asked for."""
@@ -566,10 +547,7 @@ class Heartbeats:
             keeps_last_copies=ping.keeps_last_copies,
         )
         self._outbox.append(ToControl(report))
-        self._tell_replication_of_ping(ping, is_fully_synced=is_fully_synced)
 
-    def _tell_replication_of_ping(self, ping: Ping, *, is_fully_synced: bool) -> None:
-        """Record what a member's ping says about its copies of entries, and about its disk."""
         # A member's copies can be relied on if it has all its entries, and is not about to stop.
         can_be_relied_on = is_fully_synced and not ping.leaving
         fully_synced_version = ping.map_version if can_be_relied_on else 0  # 0 for no map

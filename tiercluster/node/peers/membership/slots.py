@@ -141,8 +141,24 @@ class SlotOwnership:
         """
         old = self._map
         self._map = new
-        self._accept_early_confirmations()
-        self._use_grantors(new)
+
+        # Count the peers' confirmations of tier maps that this node has only now applied.
+        for node, confirmation in list(self._early_confirmations.items()):
+            if confirmation.map_version <= self._map.version:
+                del self._early_confirmations[node]
+                self._confirmations[node] = confirmation
+
+        # If the grantors have changed, slots that this node is still taking over need the new
+        # grantors to confirm this map.
+        grantors = new.lease_grantors
+        if grantors != self._grantors and not self.is_handoff_complete:
+            self._handoff_version = new.version
+        self._grantors = grantors
+        self._grantors_up = [
+            member
+            for member in new.members
+            if member.id in grantors and member.state is NodeState.UP
+        ]
 
         me = new.member(self._node)
         has_new_ring = new.ring_version != old.ring_version
@@ -158,8 +174,16 @@ class SlotOwnership:
             return True
 
         self._complete_handoff_if_confirmed(now)
-        # The owners are the same, but this node may have rejoined without getting any slot.
-        return self._adopt_incarnation_without_slots(me)
+
+        # The owners are the same, but this node may have rejoined without getting any slot, because
+        # none of its tiers is readable. It must still ping under the new incarnation.
+        if me is None or not self._is_this_process(me):
+            return False
+        if me.incarnation == self.incarnation:
+            return False
+        self.incarnation = me.incarnation
+        self._drop_all()
+        return True
 
     def _use_new_ring(self, me: Member | None, now: float) -> None:
         """Recompute which slots this node owns, because the hash ring has changed.
@@ -186,43 +210,9 @@ class SlotOwnership:
         # The confirmations may have arrived before the map did.
         self._complete_handoff_if_confirmed(now)
 
-    def _adopt_incarnation_without_slots(self, me: Member | None) -> bool:
-        """Adopt a new incarnation of this process that has joined without changing the ring.
-
-        That happens when none of its tiers is readable. The node owns nothing, but must ping under
-        the new incarnation.
-
-        Returns:
-            Whether there was such an incarnation.
-        """
-        if me is None or not self._is_this_process(me):
-            return False
-        if me.incarnation == self.incarnation:
-            return False
-        self.incarnation = me.incarnation
-        self._drop_all()
-        return True
-
     def _is_this_process(self, me: Member) -> bool:
         """Whether this member, which has our id, is this very process."""
         return me.process == self._process_id
-
-    def _use_grantors(self, new: TierMap) -> None:
-        """Take the set of grantors from a new tier map.
-
-        If the set has changed, slots that this node is still taking over need the new set to
-        confirm this map.
-        """
-        grantors = new.lease_grantors
-        if grantors != self._grantors and not self.is_handoff_complete:
-            self._handoff_version = new.version
-
-        self._grantors = grantors
-        self._grantors_up = [
-            member
-            for member in new.members
-            if member.id in grantors and member.state is NodeState.UP
-        ]
 
     def _assign_slots(self, new: TierMap) -> None:
         """Work out from a new hash ring which slots this node owns.
@@ -249,22 +239,15 @@ class SlotOwnership:
                 self.gained_in_version[slot] = new.ring_version
                 has_gained_slots = True
 
-        self._update_handoff(new.ring_version, has_gained_slots=has_gained_slots)
-
-    def _update_handoff(self, ring_version: int, *, has_gained_slots: bool) -> None:
-        """Decide which tier map must be confirmed before this node serves its gained slots.
-
-        The confirmation says that the slots' previous owners have stopped serving them. The wait
-        for it is the handoff. ``ring_version`` is the newest map in which any slot has moved.
-        """
+        # Decide which tier map must be confirmed before this node serves its gained slots.
         if self._handoff_version is not None:
             # Slots that were already waiting must now wait for the newest map. Otherwise:
             # 1. Map 5 moves a slot from node A to us, map 6 moves it back, and map 7 to us again.
             # 2. We apply map 5, and skip to map 7. A is at map 6, and serves the slot.
             # 3. Map 6 is confirmed. If that were enough, we would serve the slot while A does.
-            self._handoff_version = max(self._handoff_version, ring_version)
-        elif has_gained_slots and ring_version > 0:
-            self._handoff_version = ring_version
+            self._handoff_version = max(self._handoff_version, new.ring_version)
+        elif has_gained_slots and new.ring_version > 0:
+            self._handoff_version = new.ring_version
 
     def confirm(self, node: str, incarnation: str, version: int, now: float) -> None:
         """Record a promise that all owners from before map ``version`` have stopped serving.
@@ -288,13 +271,6 @@ class SlotOwnership:
         else:
             self._confirmations[node] = confirmation
             self._complete_handoff_if_confirmed(now)
-
-    def _accept_early_confirmations(self) -> None:
-        """Count the peers' confirmations of tier maps that this node has only now applied."""
-        for node, confirmation in list(self._early_confirmations.items()):
-            if confirmation.map_version <= self._map.version:
-                del self._early_confirmations[node]
-                self._confirmations[node] = confirmation
 
     def _complete_handoff_if_confirmed(self, now: float) -> None:
         """Start serving the gained slots, if their previous owners have certainly stopped.
