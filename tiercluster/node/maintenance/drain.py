@@ -111,7 +111,14 @@ class Drains(Job):
 
     def update(self, now: float) -> None:
         """Begin the drains that the tier map asks for, and drop those that it has ended."""
-        self._track_losses_during_drains()
+        # Note how many entries had been lost when draining began. A drain reports later losses.
+        me = self.view.me
+        records = me.tiers if me is not None else ()
+        is_any_tier_draining = any(record.admin is AdminState.DRAINING for record in records)
+        if not is_any_tier_draining:
+            self._losses_accounted_for = None
+        elif self._losses_accounted_for is None:  # Draining has just begun.
+            self._losses_accounted_for = self._loss_count
 
         may_drain = not self._are_entries_still_needed
         for tier_index, tier in zip(TIER_INDEXES, self._tier_health.tiers, strict=True):
@@ -120,17 +127,6 @@ class Drains(Job):
                 self._begin_drain(tier_index, record.generation, now)
             else:
                 self._drains.pop(tier_index, None)
-
-    def _track_losses_during_drains(self) -> None:
-        """Note how many entries had been lost when draining began. A drain reports later losses."""
-        me = self.view.me
-        records = me.tiers if me is not None else ()
-        is_any_tier_draining = any(record.admin is AdminState.DRAINING for record in records)
-
-        if not is_any_tier_draining:
-            self._losses_accounted_for = None
-        elif self._losses_accounted_for is None:  # Draining has just begun.
-            self._losses_accounted_for = self._loss_count
 
     @property
     def _are_entries_still_needed(self) -> bool:
@@ -159,10 +155,18 @@ class Drains(Job):
         if unreported_result is not None and self._losses_accounted_for is not None:
             self._losses_accounted_for -= unreported_result.left_behind
 
+        evacuation: Evacuation | None
+        if tier_index == HOT:
+            evacuation = HotEvacuation(self.store, self.tiering)
+        elif tier_index == WARM:
+            evacuation = WarmEvacuation(self.store, self.block_writer)
+        else:
+            evacuation = None  # The cold tier relies on replicas.
+
         drain = _Drain(
             tier_index=tier_index,
             generation=generation,
-            evacuation=self._make_evacuation(tier_index),
+            evacuation=evacuation,
             began_at=now,
             readable_at=now,
         )
@@ -184,14 +188,6 @@ class Drains(Job):
         lost_parts = part_counts["parts_lost"] + part_counts["large_values_displaced"]
 
         return lost_entries + lost_rows + lost_parts - self._entries_in_closed_tiers
-
-    def _make_evacuation(self, tier_index: TierIndex) -> Evacuation | None:
-        """Return the task that empties a memory tier; None for cold, which relies on replicas."""
-        if tier_index == HOT:
-            return HotEvacuation(self.store, self.tiering)
-        if tier_index == WARM:
-            return WarmEvacuation(self.store, self.block_writer)
-        return None
 
     def extend_timeouts(self, seconds: float) -> None:
         """Extend the wait for an unreadable tier by a time in which the shard did not run.
@@ -279,11 +275,9 @@ class Drains(Job):
             step_bytes = self._throttle.batch_limits(now).size_bytes
             evacuation.step(step_bytes, now)
             self._throttle.spend(estimate_work_s(step_bytes), now)
-        else:
-            self._move_from_hot(evacuation, now)
+            return
 
-    def _move_from_hot(self, evacuation: Evacuation, now: float) -> None:
-        """Move as many entries out of the hot tier as the throttle allows, and charge for them."""
+        # Move as many entries out of the hot tier as the throttle allows, and charge for them.
         step_limit = self._throttle.batch_limits(now)
         hot = self.store.hot.policy
         bytes_before = hot.size_bytes

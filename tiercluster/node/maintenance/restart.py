@@ -345,20 +345,6 @@ class Startup(Job):
         if not self.is_awaited:
             self.cold_queue.receive(died, now)
 
-    def _retry_or_give_up(self, failure: Failure, now: float) -> None:
-        """Schedule another attempt to open the disk, unless time or attempts have run out.
-
-        Retrying is worthwhile, because joining without the disk would invalidate its entries.
-        """
-        if failure.kind not in _TRANSIENT_FAILURES:
-            self._attempts_left -= 1
-
-        has_time_to_retry = self.is_reading(now + 2 * REOPEN_S)
-        if self._attempts_left > 0 and has_time_to_retry:
-            self._reopen_at = now + REOPEN_S
-        else:
-            self._give_up(failure, now)
-
     def _give_up(self, failure: Failure, now: float) -> None:
         """Treat the disk as missing, and tell the control worker that it has failed to open."""
         self.state = DiskState.MISSING
@@ -374,24 +360,25 @@ class Startup(Job):
         if self._has_resumed_without_disk:
             # The cold tier is already marked as failed, so another failure changes nothing.
             if isinstance(answer, ColdOpened):
-                self._use_late_disk(answer, now)
+                # Keep only the ledger, and only if it is at a commit that this process expects.
+                ledger = _decode_ledger(answer)
+                expected_commits = range(*self.ledger_writer.commits_on_disk)
+                if ledger is None or ledger.commit not in expected_commits:
+                    self.wipe(now)
+                elif answer.size_bytes > 0:
+                    self._empty_log(now)
         elif isinstance(answer, ColdFailed):
-            self._retry_or_give_up(answer.failure, now)
+            # Retrying is worthwhile, because joining without the disk would invalidate its entries.
+            if answer.failure.kind not in _TRANSIENT_FAILURES:
+                self._attempts_left -= 1
+
+            has_time_to_retry = self.is_reading(now + 2 * REOPEN_S)
+            if self._attempts_left > 0 and has_time_to_retry:
+                self._reopen_at = now + REOPEN_S
+            else:
+                self._give_up(answer.failure, now)
         else:
             self._use_opened_disk(answer, _decode_ledger(answer))
-
-    def _use_late_disk(self, opened: ColdOpened, now: float) -> None:
-        """Handle a disk that opens after the node has already resumed without it.
-
-        Only its ledger is kept, and only if that is at a commit which this process expects.
-        """
-        ledger = _decode_ledger(opened)
-        expected_commits = range(*self.ledger_writer.commits_on_disk)
-
-        if ledger is None or ledger.commit not in expected_commits:
-            self.wipe(now)
-        elif opened.size_bytes > 0:
-            self._empty_log(now)
 
     def _use_opened_disk(self, opened: ColdOpened, ledger: FoundLedger | None) -> None:
         """Remember what the previous process has left on the disk, and tell the control worker.

@@ -226,7 +226,14 @@ class Shutdown(Job):
         total_count = self.store.entry_count + removed_since_freeze + self.startup.saved_entry_count
 
         command = partial(ColdClose, marker=clean_stop.marker, index=clean_stop.index)
-        timeout_s = self._close_timeout_s(len(clean_stop.index), task.now)
+
+        # If the disk hangs, the shutdown has already waited for it. That time is subtracted,
+        # because `docker stop` kills the process after 10 s.
+        last_progress_at = self._deadline - self._grace_s  # Progress renews the deadline.
+        already_waited_s = task.now - last_progress_at
+        closing_s = max(SERVICE_DEADLINE_S - already_waited_s, SYNC_ALLOWANCE_S)
+        timeout_s = closing_s + len(clean_stop.index) / SLOWEST_BYTES_PER_S
+
         outcome: ColdResult
         (outcome,) = yield [self.cold_queue.call(command, timeout_s)]
 
@@ -326,17 +333,6 @@ class Shutdown(Job):
             if is_done or self._has_stalled(now) or not self.store.is_disk_writable:
                 return
 
-    def _close_timeout_s(self, index_bytes: int, now: float) -> float:
-        """Return how long the disk may take to write an index of this size, and to close.
-
-        If the disk hangs, the shutdown has already waited for it. That time is subtracted, because
-        `docker stop` kills the process after 10 s.
-        """
-        last_progress_at = self._deadline - self._grace_s  # Progress renews the deadline.
-        already_waited_s = now - last_progress_at
-        closing_s = max(SERVICE_DEADLINE_S - already_waited_s, SYNC_ALLOWANCE_S)
-        return closing_s + index_bytes / SLOWEST_BYTES_PER_S
-
     def _count_saved_entries(self, clean_stop: _CleanStop) -> int:
         """Return how many entries the next process will find, if closing the store succeeds."""
         if clean_stop.marker is None and not self.startup.has_crashed:
@@ -400,26 +396,19 @@ class Shutdown(Job):
         if self.ledger_writer.has_stale_rows:
             return _NO_CLEAN_STOP
 
-        previous_stop = self._find_untouched_clean_stop()
-        if previous_stop is not None:
-            return previous_stop
-
+        # If the disk is still as the previous process left it, keep that marker and index.
         tier_health = self.store.tier_health
-        if not tier_health.tiers[COLD].is_readable:
+        cold_tier = tier_health.tiers[COLD]
+        disk = self.startup.found_on_disk  # None once it has been loaded or wiped
+        if disk is not None and disk.marker is not None and not cold_tier.is_taken_out:
+            return _CleanStop(disk.marker, disk.index)
+
+        if not cold_tier.is_readable:
             return _NO_CLEAN_STOP
 
         incarnation = self.snapshot.incarnation or self.process_id
         marker = (incarnation, tier_health.generation(COLD))
         return _CleanStop(marker, self._build_index(now))
-
-    def _find_untouched_clean_stop(self) -> _CleanStop | None:
-        """Return the previous process's marker and index, if the disk is still as it left it."""
-        disk = self.startup.found_on_disk  # None once it has been loaded or wiped
-        if disk is None or disk.marker is None:
-            return None
-        if self.store.tier_health.tiers[COLD].is_taken_out:
-            return None
-        return _CleanStop(disk.marker, disk.index)
 
     def _build_index(self, now: float) -> bytes:
         """Encode the index of the entries on disk, from which the next process can reload them.
