@@ -194,7 +194,46 @@ class Recovery(Job):
         applied_strategy = self._find_applied_strategy(tier_index, failure.kind, operation)
         if applied_strategy is not None:
             return applied_strategy
-        return self._apply_strategy(tier_index, failure, operation, now)
+
+        # A tier that runs out of space gets a lower size limit, but only a few times in a period.
+        remedies = self._remedies[tier_index]
+        window_start = now - self._windows_s[tier_index]
+        while remedies.recent_shrink_times and remedies.recent_shrink_times[0] <= window_start:
+            remedies.recent_shrink_times.popleft()
+
+        # Suppose that no write has succeeded since the last shrink, and this write has failed even
+        # though it was within the lower limit. Then another program is taking whatever space we
+        # free. Report that the limit on shrinks is reached, so that another strategy is chosen.
+        is_shrinking_useless = operation.had_room and remedies.is_shrink_unconfirmed
+        shrink_count = SHRINK_LIMIT if is_shrinking_useless else len(remedies.recent_shrink_times)
+
+        # Choose a strategy, and carry it out.
+        has_entries_to_evict = self._stores[tier_index].size_bytes > 0
+        context = RecoveryContext(
+            is_tripped=not tier.breaker.allows(now),
+            shrinks=shrink_count,
+            can_shrink=has_entries_to_evict and operation.is_write,
+            is_read_only=tier.is_read_only,
+            reads_work=remedies.reads_work,
+            has_other_tier=self._tier_health.has_other_tier(tier_index),
+        )
+        strategy = decide(failure.kind, context)
+        match strategy:
+            case Strategy.REALLOCATE:  # The tier is out of space.
+                self._shrink(tier_index, now)
+            case Strategy.DEGRADE:  # The tier refuses writes, but can still be read.
+                self.degradations += 1
+                self._remember_record_version(tier_index)
+                self._tier_health.make_read_only(tier_index, is_read_only=True)
+            case Strategy.TIER_FAILOVER | Strategy.EMERGENCY:
+                if opens_breaker(strategy, failure.kind, context):
+                    self._fail_over(tier_index, failure, now)  # Stop using the tier at once.
+                else:
+                    # Only count the failure. The circuit breaker opens after enough of them.
+                    self._tier_health.failed(tier_index, failure, now, is_write=operation.is_write)
+            case _:
+                assert_never(strategy)
+        return strategy
 
     def _find_applied_strategy(
         self, tier_index: TierIndex, kind: FailureKind, operation: FailedOperation
@@ -216,57 +255,6 @@ class Recovery(Job):
             return Strategy.REALLOCATE
 
         return None
-
-    def _gather_context(
-        self, tier_index: TierIndex, operation: FailedOperation, now: float
-    ) -> RecoveryContext:
-        """Collect the facts about a tier that decide how to respond to a failed operation."""
-        tier = self._tier_health.tiers[tier_index]
-        remedies = self._remedies[tier_index]
-
-        # A tier that runs out of space gets a lower size limit, but only a few times in a period.
-        window_start = now - self._windows_s[tier_index]
-        while remedies.recent_shrink_times and remedies.recent_shrink_times[0] <= window_start:
-            remedies.recent_shrink_times.popleft()
-
-        # Suppose that no write has succeeded since the last shrink, and this write has failed even
-        # though it was within the lower limit. Then another program is taking whatever space we
-        # free. Report that the limit on shrinks is reached, so that another strategy is chosen.
-        is_shrinking_useless = operation.had_room and remedies.is_shrink_unconfirmed
-        shrink_count = SHRINK_LIMIT if is_shrinking_useless else len(remedies.recent_shrink_times)
-
-        has_entries_to_evict = self._stores[tier_index].size_bytes > 0
-        return RecoveryContext(
-            is_tripped=not tier.breaker.allows(now),
-            shrinks=shrink_count,
-            can_shrink=has_entries_to_evict and operation.is_write,
-            is_read_only=tier.is_read_only,
-            reads_work=remedies.reads_work,
-            has_other_tier=self._tier_health.has_other_tier(tier_index),
-        )
-
-    def _apply_strategy(
-        self, tier_index: TierIndex, failure: Failure, operation: FailedOperation, now: float
-    ) -> Strategy:
-        """Choose a strategy for a tier's failure, carry it out, and return it."""
-        context = self._gather_context(tier_index, operation, now)
-        strategy = decide(failure.kind, context)
-        match strategy:
-            case Strategy.REALLOCATE:  # The tier is out of space.
-                self._shrink(tier_index, now)
-            case Strategy.DEGRADE:  # The tier refuses writes, but can still be read.
-                self.degradations += 1
-                self._remember_record_version(tier_index)
-                self._tier_health.make_read_only(tier_index, is_read_only=True)
-            case Strategy.TIER_FAILOVER | Strategy.EMERGENCY:
-                if opens_breaker(strategy, failure.kind, context):
-                    self._fail_over(tier_index, failure, now)  # Stop using the tier at once.
-                else:
-                    # Only count the failure. The circuit breaker opens after enough of them.
-                    self._tier_health.failed(tier_index, failure, now, is_write=operation.is_write)
-            case _:
-                assert_never(strategy)
-        return strategy
 
     def _fail_over(self, tier_index: TierIndex, failure: Failure, now: float) -> None:
         """Take a tier out of service at once. If it was just shrunk, report that this failed."""
@@ -345,23 +333,7 @@ class Recovery(Job):
             if has_waited_enough and self._tier_health.tiers[tier_index].is_readable:
                 self._undo_shrinking(tier_index)
 
-        self._report_emergency_change()
-
-    def _undo_shrinking(self, tier_index: TierIndex) -> None:
-        """Give a tier its configured size limit back, and forget its earlier failures."""
-        remedies = self._remedies[tier_index]
-        if remedies.is_shrunk:
-            # The limit may already be higher, if the tier has been lent extra space.
-            store = self._stores[tier_index]
-            store.capacity = max(store.capacity, self._configured_capacities[tier_index])
-
-        remedies.is_shrunk = False
-        remedies.is_shrink_unconfirmed = False
-        remedies.recent_shrink_times.clear()
-        remedies.reads_work = True
-
-    def _report_emergency_change(self) -> None:
-        """Tell the control worker when this node loses its last readable tier, or regains one."""
+        # Tell the control worker when this node loses its last readable tier, or regains one.
         if self._tier_health.is_emergency == self._is_emergency:
             return
         self._is_emergency = self._tier_health.is_emergency
@@ -380,6 +352,19 @@ class Recovery(Job):
             evidence=evidence(note=note),
         )
         self._outbox.control(report)
+
+    def _undo_shrinking(self, tier_index: TierIndex) -> None:
+        """Give a tier its configured size limit back, and forget its earlier failures."""
+        remedies = self._remedies[tier_index]
+        if remedies.is_shrunk:
+            # The limit may already be higher, if the tier has been lent extra space.
+            store = self._stores[tier_index]
+            store.capacity = max(store.capacity, self._configured_capacities[tier_index])
+
+        remedies.is_shrunk = False
+        remedies.is_shrink_unconfirmed = False
+        remedies.recent_shrink_times.clear()
+        remedies.reads_work = True
 
     # --- status ---------------------------------------------------------------------------------
 
