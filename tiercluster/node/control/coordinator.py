@@ -59,7 +59,6 @@ from tiercluster.tiermap import (
     MapState,
     RecoverVoters,
     Tier,
-    TierMap,
     are_different_clusters,
     encode_command,
 )
@@ -295,14 +294,19 @@ class Coordinator:
         match event:
             # Events from the consensus and from other members.
             case Applied(state):
-                self._on_state_applied(state, now)
+                if are_different_clusters(state.map.cluster_id, self._state.map.cluster_id):
+                    self._actions += self._lifecycle.exit_as_superseded("the voters", now)
+                else:
+                    self._adopt_state(state, now)
             case Superseded(voters):
                 self._actions += self._lifecycle.exit_as_superseded(", ".join(voters), now)
             case ClusterHeard():
                 is_voting = self._quorum.is_voting
                 self._actions += self._identity.on_cluster_info(event, self._state.map, is_voting)
             case BarrierDone():
-                self._on_barrier_done(event, now)
+                # Both of these components request barriers.
+                self._actions += self._identity.on_barrier_done(event, self._state.map)
+                self._actions += self._quorum.handle(event, self._state, now)
             case StatusesHeard():
                 self._check_disk_room(event, now)
             case LearnerStatus():
@@ -323,7 +327,10 @@ class Coordinator:
             case DrainDone():
                 self._tiers.drained(event)
             case ShardStats():
-                self._on_shard_stats(event, now)
+                self._warn_about_dropped_entries(event)
+                self._warn_about_slow_disk(event)
+                self._stats = event
+                self._tiers.stats(event, now)
 
             # Events about this node's start and stop.
             case ColdAwaited(until):
@@ -354,20 +361,6 @@ class Coordinator:
             case _:
                 self._actions += self._quorum.handle(event, self._state, now)
 
-    def _on_state_applied(self, state: MapState, now: float) -> None:
-        """Adopt a committed state, or exit if it belongs to a different cluster."""
-        if are_different_clusters(state.map.cluster_id, self._state.map.cluster_id):
-            self._actions += self._lifecycle.exit_as_superseded("the voters", now)
-        else:
-            self._adopt_state(state, now)
-
-    def _on_shard_stats(self, stats: ShardStats, now: float) -> None:
-        """Warn about what has changed since the previous statistics, and store the new ones."""
-        self._warn_about_dropped_entries(stats)
-        self._warn_about_slow_disk(stats)
-        self._stats = stats
-        self._tiers.stats(stats, now)
-
     def _check_disk_room(self, event: StatusesHeard, now: float) -> None:
         """Check that the members' disks have room if this node takes its share of the keys.
 
@@ -380,11 +373,6 @@ class Coordinator:
         if refusal is not None:
             self._actions += self._lifecycle.exit_with_error(refusal, now, event="join_refused")
 
-    def _on_barrier_done(self, done: BarrierDone, now: float) -> None:
-        """Pass the result of a barrier to both components that request barriers."""
-        self._actions += self._identity.on_barrier_done(done, self._state.map)
-        self._actions += self._quorum.handle(done, self._state, now)
-
     def _adopt_state(self, state: MapState, now: float, is_forced_by_us: bool = False) -> None:
         """Adopt the state that results from a committed command, and react to its tier map.
 
@@ -396,20 +384,9 @@ class Coordinator:
             return
 
         self._state = state
-        self._deliver_outcomes(state, now)
-        self._actions.append(TellShard(UseMap(state)))
-        if state.map.version == old_map.version:
-            return  # The command has not changed the map.
 
-        self._identity.use_map(state.map)
-        self._follow_voter_changes(old_map, state, is_forced_by_us)
-        self._update_membership(state.map, now)
-
-    def _deliver_outcomes(self, state: MapState, now: float) -> None:
-        """Pass on the outcomes of this node's commands that have just been committed.
-
-        They go to the components that proposed the commands, to the log, and to waiting operators.
-        """
+        # Pass the outcomes of this node's committed commands to the components that proposed them,
+        # to the log, and to waiting operators.
         for decision in self._proposer.pop_decided(state, now):
             self._tiers.record_outcome(decision.command, decision.outcome)
             self._losses.record_outcome(decision.command, now)
@@ -421,35 +398,19 @@ class Coordinator:
                 reason=decision.outcome.reason,
                 version=decision.outcome.version,
             )
-
         self._send_answers(self._admin.answer_decided_commands(state))
 
-    def _update_membership(self, tier_map: TierMap, now: float) -> None:
-        """Update from a new map whether this process is a member of the cluster."""
-        was_joined = self._lifecycle.is_joined
-        self._actions += self._lifecycle.use_map(
-            tier_map,
-            now,
-            is_caught_up=self._quorum.is_caught_up,
-            were_voters_replaced_without_us=self._quorum.missed_recovery_version is not None,
-        )
+        self._actions.append(TellShard(UseMap(state)))
+        if state.map.version == old_map.version:
+            return  # The command has not changed the map.
 
-        # The commit of this node's own join proves that there is a quorum.
-        is_joined = self._lifecycle.is_joined
-        if is_joined and not was_joined:
-            self._quorum.note_commit(now)
+        self._identity.use_map(state.map)
 
-    def _follow_voter_changes(
-        self, old_map: TierMap, state: MapState, is_forced_by_us: bool
-    ) -> None:
-        """Start or stop voting in Raft, if a new tier map has changed the voters.
-
-        The map decides who votes. It overrides this node's command line, and its files on disk.
-        """
         new_map = state.map
         have_voters_changed = new_map.voters_since != old_map.voters_since
 
-        # Update this node's own role.
+        # Start or stop voting in Raft. The map decides who votes: it overrides this node's command
+        # line, and its files on disk.
         should_vote = self._settings.id in new_map.voter_ids
         are_voters_known = bool(new_map.voter_ids)
         has_wrong_role = are_voters_known and should_vote != self._quorum.is_voter
@@ -461,6 +422,20 @@ class Coordinator:
         is_pending_change_different = new_map.voter_change.since != old_map.voter_change.since
         if have_voters_changed or have_addresses_changed or is_pending_change_different:
             self._actions.append(UseVoters(state, is_forced_by_us=is_forced_by_us))
+
+        # Update whether this process is a member of the cluster.
+        was_joined = self._lifecycle.is_joined
+        self._actions += self._lifecycle.use_map(
+            new_map,
+            now,
+            is_caught_up=self._quorum.is_caught_up,
+            were_voters_replaced_without_us=self._quorum.missed_recovery_version is not None,
+        )
+
+        # The commit of this node's own join proves that there is a quorum.
+        is_joined = self._lifecycle.is_joined
+        if is_joined and not was_joined:
+            self._quorum.note_commit(now)
 
     def _warn_about_dropped_entries(self, stats: ShardStats) -> None:
         """Warn the operator that entries are being dropped as too large, or as damaged.
@@ -550,7 +525,19 @@ class Coordinator:
         our_map = self._state.map
         has_quorum = self._quorum.has_quorum
         self._quorum.record_peer_version(ping.map_version, ping.node)
-        self._record_peer_progress(ping)
+
+        # Record how far the member has got with copying entries.
+        self._rebalance.record_sync_state(
+            ping.node,
+            ping.incarnation,
+            ping.map_version,
+            is_fully_synced=ping.fully_synced,
+            is_leaving=ping.leaving,
+        )
+        for deadline in self._handover_deadlines():
+            deadline.missing_slots[ping.node] = ping.lacking
+        self._record_copy_progress(ping.node, ping, ping.at)
+
         self._resumption.ping_received(ping, has_quorum)
 
         # A member that stays behind our map is soon treated as dead, but only while there is a
@@ -565,19 +552,6 @@ class Coordinator:
 
         if ping.map_version == our_map.version and ping.digest != our_map.digest:
             self._report_map_mismatch(ping)
-
-    def _record_peer_progress(self, ping: PingReceived) -> None:
-        """Record how far the sender of a ping has got with copying entries."""
-        self._rebalance.record_sync_state(
-            ping.node,
-            ping.incarnation,
-            ping.map_version,
-            is_fully_synced=ping.fully_synced,
-            is_leaving=ping.leaving,
-        )
-        for deadline in self._handover_deadlines():
-            deadline.missing_slots[ping.node] = ping.lacking
-        self._record_copy_progress(ping.node, ping, ping.at)
 
     def _report_map_mismatch(self, ping: PingReceived) -> None:
         """Count and log, once per version, that a peer has a different map of the same version.
@@ -655,11 +629,20 @@ class Coordinator:
 
         Call it after new events, and `pause_s` seconds after the last call.
         """
-        # These checks run at every tick, even on an idle node.
+        # The checks up to `_update_shard` run at every tick, even on an idle node.
         self._extend_timeouts_after_pause(now)
-        self._run_failure_detector(now)
+
+        # The failure detector also notices if this worker has stalled.
+        stalled_s = self._detector.tick(now, self._state.map, self._proposer.reports_in_flight)
+        self._log_stall(stalled_s, worker="control")
+
         self._actions += self._quorum.subscribe_if_behind(self._state, now)
-        self._check_identity(now)
+
+        # Stop the node if its data directory has proved to be foreign or outdated.
+        self._actions += self._identity.tick(self._state.map, self._quorum.is_caught_up, now)
+        if self._identity.refusal is not None:
+            self._actions += self._lifecycle.exit_with_error(self._identity.refusal, now)
+
         self._advance_clean_stop(now)
         self._update_shard()
 
@@ -668,17 +651,35 @@ class Coordinator:
         if may_skip_checks and self._detector.is_idle:
             return self._take_actions()
 
-        # Propose the changes to the map that this node wants.
+        # Find the changes to the map that this node wants.
         self._quorum.compare_voters(self._state.map, now)
         proposals = self._collect_proposals(now, wall)
         is_busy = bool(proposals) or self.is_stopping or self._may_cluster_be_stopped
-        self._choose_tick_rate(is_busy, now)
-        self._propose(proposals, now, wall)
 
-        # Advance whatever else is under way, including this process's start and exit.
+        # To save CPU, an idle node sleeps longer between two ticks.
+        self._is_idle = self._lifecycle.is_ready and self._detector.is_idle and not is_busy
+
+        # If its storage and operators need no attention either, the ticks skip most checks.
+        if self._is_idle and self._is_storage_quiet() and self._admin.is_idle:
+            self._skip_checks_until = now + SKIP_CHECKS_S
+        else:
+            self._skip_checks_until = None
+
+        self._propose(proposals, now, wall)
         self._log_finished_failovers(now)
-        self._advance_admin_requests(now)
-        self._request_barrier_if_due(now)
+
+        # Propose the commands of pending admin requests, and answer those that have timed out.
+        quorum_lost_s = self._quorum.quorum_lost_s(now)
+        frames, answers = self._admin.tick(quorum_lost_s, now, self._quorum.raft_problem)
+        self._actions += [ProposeFrame(frame) for frame in frames]
+        self._send_answers(answers)
+
+        # Request barriers until this node has caught up.
+        barrier_id = self._quorum.next_barrier_id(now)
+        if barrier_id is not None:
+            self._actions.append(AskBarrier(barrier_id))
+
+        # Advance this process's start and exit.
         self._actions += self._lifecycle.become_ready(
             is_caught_up=self._quorum.is_caught_up, is_serving=self._serving.serving, now=now
         )
@@ -696,45 +697,39 @@ class Coordinator:
         disk_reports = self._disk_reports(now)
         proposals = self._check_own_tiers(now)
         proposals += disk_reports
-        proposals += self._disk_state_proposals()
+        if self._lifecycle.is_active_member:
+            proposals += self._tiers.ledger_proposals(self._shard_report, self._state.map)
+            proposals += self._tiers.slow_disk_proposals(self._slow_disk)
 
-        # Changes about the rest of the cluster.
-        proposals += self._cluster_proposals(now)
-        proposals += self._conflict_proposals()
+        # Changes that restart a stopped cluster, or keep a running one healthy. An outdated map
+        # would lead to wrong proposals.
+        if self._quorum.is_caught_up:
+            proposals += self._resumption_proposals(now)
+            self._actions += self._room.begin(self._state.map)  # Checks disk sizes before a join.
+            if self._lifecycle.is_active_member and not self._may_cluster_be_stopped:
+                proposals += self._running_cluster_proposals(now)
+
+        # Repairs of the map's history, after a split brain or a restored backup.
+        for conflict in (self._quorum.split_brain, self._identity.rollback):
+            proposals += split_brain_proposals(self._settings.id, conflict, self._state.map)
+
+        # This node's own join or stop.
+        may_join = (
+            self._identity.allows_join(self._state.map, now)
+            and not self._resumption.must_delay_join
+            and self._room.stage is RoomStage.PASSED
+        )
+        join_or_stop, actions = self._lifecycle.proposals(
+            self._state, self._quorum.is_caught_up, now, wall, may_join=may_join
+        )
+        self._actions += actions
 
         # When the whole cluster stops, this node exits as soon as its own stop is committed. Any
         # pending reports about its disk would be lost, so the stop waits for them.
-        join_or_stop = self._join_or_stop_proposals(now, wall)
         is_stopping_with_cluster = self.is_stopping and self._state.map.is_stopped
         if is_stopping_with_cluster and disk_reports:
             return proposals
         return proposals + join_or_stop
-
-    def _cluster_proposals(self, now: float) -> list[Proposal]:
-        """Return the proposals that restart a stopped cluster, or keep a running one healthy."""
-        if not self._quorum.is_caught_up:
-            return []  # An outdated map would lead to wrong proposals.
-
-        proposals = self._resumption_proposals(now)
-        self._actions += self._room.begin(self._state.map)  # Checks disk sizes before a join.
-        if self._lifecycle.is_active_member and not self._may_cluster_be_stopped:
-            proposals += self._running_cluster_proposals(now)
-        return proposals
-
-    def _join_or_stop_proposals(self, now: float, wall: float) -> list[Proposal]:
-        """Return the proposal, if one is due, with which this node joins or leaves the cluster."""
-        proposals, actions = self._lifecycle.proposals(
-            self._state, self._quorum.is_caught_up, now, wall, may_join=self._may_join(now)
-        )
-        self._actions += actions
-        return proposals
-
-    def _conflict_proposals(self) -> list[Proposal]:
-        """Propose repairing the map's history, after a split brain or a restored backup."""
-        proposals = []
-        for conflict in (self._quorum.split_brain, self._identity.rollback):
-            proposals += split_brain_proposals(self._settings.id, conflict, self._state.map)
-        return proposals
 
     def _disk_reports(self, now: float) -> list[Proposal]:
         """Return the proposals about this node's disk that must not be lost with this process."""
@@ -764,15 +759,6 @@ class Coordinator:
         for tier in dict.fromkeys(tiers_to_probe):  # without duplicates, in order
             self._actions.append(TellShard(RunProbe(tier)))
         return proposals
-
-    def _disk_state_proposals(self) -> list[Proposal]:
-        """Return the proposals about this node's persistent entries, and about a slow disk."""
-        if not self._lifecycle.is_active_member:
-            return []
-        return [
-            *self._tiers.ledger_proposals(self._shard_report, self._state.map),
-            *self._tiers.slow_disk_proposals(self._slow_disk),
-        ]
 
     def _running_cluster_proposals(self, now: float) -> list[Proposal]:
         """Return the proposals that need a running cluster, and a current map."""
@@ -820,14 +806,6 @@ class Coordinator:
         # Give up on moving the data off a tier, if the operator has forced that and it has stalled.
         proposals += self._forced_drains.proposals(me, tier_map.version, now)
         return proposals
-
-    def _may_join(self, now: float) -> bool:
-        """Return whether all checks that precede a join have passed."""
-        return (
-            self._identity.allows_join(self._state.map, now)
-            and not self._resumption.must_delay_join
-            and self._room.stage is RoomStage.PASSED
-        )
 
     def _extend_timeouts_after_pause(self, now: float) -> None:
         """Extend the timeouts by the time in which the control worker did not run.
@@ -877,17 +855,6 @@ class Coordinator:
             proposals += self._detector.proposals
         return proposals
 
-    def _choose_tick_rate(self, is_busy: bool, now: float) -> None:
-        """Save CPU on a node that has nothing to do, by running its periodic checks less often."""
-        # An idle node sleeps longer between two ticks.
-        self._is_idle = self._lifecycle.is_ready and self._detector.is_idle and not is_busy
-
-        # If its storage and operators need no attention either, the ticks skip most checks.
-        if self._is_idle and self._is_storage_quiet() and self._admin.is_idle:
-            self._skip_checks_until = now + SKIP_CHECKS_S
-        else:
-            self._skip_checks_until = None
-
     def _is_storage_quiet(self) -> bool:
         """Return whether this node's tiers are healthy, and no keys are moving to other members."""
         tier_map = self._state.map
@@ -915,11 +882,6 @@ class Coordinator:
         self._actions = []
         return actions
 
-    def _run_failure_detector(self, now: float) -> None:
-        """Run the failure detector, which also notices if this worker has stalled."""
-        stalled_s = self._detector.tick(now, self._state.map, self._proposer.reports_in_flight)
-        self._log_stall(stalled_s, worker="control")
-
     def _log_stall(self, stalled_s: float, worker: str) -> None:
         """Count and log the stall of a worker; 0 seconds means that there was none."""
         if stalled_s:
@@ -932,12 +894,6 @@ class Coordinator:
                 effect="this node paused for a while, so requests may have waited",
                 remedy="if this repeats, check whether the machine is short of CPU or memory",
             )
-
-    def _check_identity(self, now: float) -> None:
-        """Stop the node if its data directory has proved to be foreign or outdated."""
-        self._actions += self._identity.tick(self._state.map, self._quorum.is_caught_up, now)
-        if self._identity.refusal is not None:
-            self._actions += self._lifecycle.exit_with_error(self._identity.refusal, now)
 
     def _advance_clean_stop(self, now: float) -> None:
         """On a stopping node, tell the thread that serves requests (the shard) what to do next."""
@@ -963,7 +919,18 @@ class Coordinator:
         The shard must know which members get no more leases. So call this before proposing to
         report a member as unreachable.
         """
-        lease_order = self._lease_order()
+        # A lease lets a member serve for a short time. This node grants none at all unless it is an
+        # accepted, up-to-date member of the cluster itself.
+        is_member = self._quorum.is_caught_up and self._lifecycle.is_joined
+        were_voters_replaced_without_us = self._quorum.missed_recovery_version is not None
+        is_excluded = were_voters_replaced_without_us or self._lifecycle.is_rejected
+        may_grant_leases = is_member and not is_excluded
+
+        lease_order = Withhold(
+            nodes=self._detector.withheld,
+            ready=may_grant_leases,
+            timeout_multiplier=self._detector.timeout_multiplier,
+        )
         if lease_order != self._sent_lease_order:
             self._sent_lease_order = lease_order
             self._actions.append(TellShard(lease_order))
@@ -973,23 +940,6 @@ class Coordinator:
         if consensus_report != self._sent_report:
             self._sent_report = consensus_report
             self._actions.append(TellShard(consensus_report))
-
-    def _lease_order(self) -> Withhold:
-        """Build the order that says which members get no lease when they ping this node.
-
-        A lease lets a member serve for a short time. This node grants none at all unless it is an
-        accepted, up-to-date member of the cluster itself.
-        """
-        is_member = self._quorum.is_caught_up and self._lifecycle.is_joined
-        were_voters_replaced_without_us = self._quorum.missed_recovery_version is not None
-        is_excluded = were_voters_replaced_without_us or self._lifecycle.is_rejected
-        may_grant_leases = is_member and not is_excluded
-
-        return Withhold(
-            nodes=self._detector.withheld,
-            ready=may_grant_leases,
-            timeout_multiplier=self._detector.timeout_multiplier,
-        )
 
     def _propose(self, proposals: list[Proposal], now: float, wall: float) -> None:
         """Send the wanted commands that are due, and log each one the first time."""
@@ -1018,19 +968,6 @@ class Coordinator:
                 reason=failover.verdict.reason,
                 took_s=round(failover.took_s, 3),
             )
-
-    def _advance_admin_requests(self, now: float) -> None:
-        """Propose the commands of pending admin requests, and answer those that have timed out."""
-        quorum_lost_s = self._quorum.quorum_lost_s(now)
-        frames, answers = self._admin.tick(quorum_lost_s, now, self._quorum.raft_problem)
-        self._actions += [ProposeFrame(frame) for frame in frames]
-        self._send_answers(answers)
-
-    def _request_barrier_if_due(self, now: float) -> None:
-        """Request a barrier if one is due, until this node has caught up."""
-        barrier_id = self._quorum.next_barrier_id(now)
-        if barrier_id is not None:
-            self._actions.append(AskBarrier(barrier_id))
 
     def _log(self, level: str, event: str, **facts: object) -> None:
         self._actions.append(log(level, event, **facts))

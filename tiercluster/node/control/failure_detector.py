@@ -136,9 +136,19 @@ class FailureDetector:
 
         if ping.leaving:
             peer.is_leaving = True
-        _track_map_lag(peer, ping, is_behind)
 
-        if self._is_stuck_on_old_map(peer, ping.at):
+        # Record since when the member has had the same outdated map.
+        has_new_map = ping.map_version != peer.map_version
+        peer.map_version = ping.map_version
+        if not is_behind:
+            peer.behind_since = None
+        elif has_new_map or peer.behind_since is None:
+            peer.behind_since = ping.at
+        else:
+            peer.behind_since = min(peer.behind_since, ping.at)
+
+        max_lag_s = MAX_MAP_LAG_S * self._timeout_multiplier.factor(ping.at)
+        if peer.behind_since is not None and ping.at - peer.behind_since > max_lag_s:
             # The ping does not count as a sign of life. But if our reply has granted a lease, we
             # must not report the member as unreachable before that lease ends.
             was_granted_lease = ping.leased_until > ping.at
@@ -152,11 +162,6 @@ class FailureDetector:
         peer.heard_at = max(peer.heard_at, ping.at)
         peer.leased_until = max(peer.leased_until, ping.leased_until)
         peer.is_silent = False
-
-    def _is_stuck_on_old_map(self, peer: _Peer, now: float) -> bool:
-        """Return whether a member has had the same outdated tier map for too long."""
-        max_lag_s = MAX_MAP_LAG_S * self._timeout_multiplier.factor(now)
-        return peer.behind_since is not None and now - peer.behind_since > max_lag_s
 
     def record_shard_report(self, report: ShardTurn) -> float:
         """Record an iteration of the shard's loop, and return for how many seconds it was stalled.
@@ -403,19 +408,6 @@ class FailureDetector:
         is_lost = isinstance(command, ReportUnreachable) and command.lost
         key = type(command).__name__, command.incarnation, self._incarnation, is_lost
         return Proposal(f"peer:{command.node}", key, command)
-
-
-def _track_map_lag(peer: _Peer, ping: PingReceived, is_behind: bool) -> None:
-    """Record since when a member has had the same outdated map, if it ``is_behind``."""
-    has_new_map = ping.map_version != peer.map_version
-    peer.map_version = ping.map_version
-
-    if not is_behind:
-        peer.behind_since = None
-    elif has_new_map or peer.behind_since is None:
-        peer.behind_since = ping.at
-    else:
-        peer.behind_since = min(peer.behind_since, ping.at)
 
 
 def _is_first_report(command: _Command) -> bool:

@@ -156,7 +156,11 @@ def plan_start(settings: NodeSettings, stored: DataFound) -> Start:
     # A node without a log rejoins through the members that it remembers.
     other_members = [member for member in saved.map.present if member.id != settings.id]
     if other_members:
-        return Start(_as_non_voter(settings, other_members), saved)
+        # Even a former voter starts without a vote. Started with its own flags, it might found a
+        # second cluster.
+        voters_first = sorted(other_members, key=lambda member: not member.votes)
+        known_addresses = ",".join(member.address for member in voters_first[:MAX_VOTERS])
+        return Start(replace(settings, peers=(), join=settings.join or known_addresses), saved)
 
     # Otherwise the node starts afresh, unless damaged files may hide that it has a cluster.
     is_cluster_known = bool(settings.join or settings.peers) or is_only_machine(settings, stored)
@@ -185,17 +189,6 @@ def is_only_machine(settings: NodeSettings, stored: DataFound) -> bool:
 def _is_shard_of(node: str, member: Member) -> bool:
     """Return whether the node runs this member. The node n1 runs n1, n1.1, n1.2 and so on."""
     return member.id == node or first_member_of(member.id) == node
-
-
-def _as_non_voter(settings: NodeSettings, other_members: list[Member]) -> NodeSettings:
-    """Return settings with which a node rejoins through other members, without a vote.
-
-    Without a Raft log even a former voter starts this way. Started with its own flags, it might
-    found a second cluster.
-    """
-    voters_first = sorted(other_members, key=lambda member: not member.votes)
-    known_addresses = ",".join(member.address for member in voters_first[:MAX_VOTERS])
-    return replace(settings, peers=(), join=settings.join or known_addresses)
 
 
 def _usable_saved_map(settings: NodeSettings, stored: DataFound) -> MapState:
@@ -398,7 +391,16 @@ class Identity:
         if sender.cluster_id == tier_map.cluster_id:
             can_start_check = is_voting and self._backup_check is None
             if can_start_check and self._is_ahead(sender, tier_map):
-                self._start_backup_check(sender, tier_map)
+                committed = _CommittedVersion(
+                    version=sender.version,
+                    voters_since=sender.voters_since,
+                    recovery=sender.recovery,
+                    address=sender.address,
+                    has_quorum=sender.has_quorum,
+                )
+                self._barriers_sent += 1
+                barrier_id = f"{self._process_id}/check/{self._barriers_sent}"
+                self._backup_check = _BackupCheck(committed, tier_map.voters_since, barrier_id)
             return []
 
         # Case 2: another cluster expects one of its members at our address. Keep the most credible
@@ -414,17 +416,6 @@ class Identity:
             return self._note_foreign_node(event.member, tier_map)
         return []
 
-    def _start_backup_check(self, info: ClusterInfo, tier_map: TierMap) -> None:
-        """Begin to check whether our Raft log contains the map version that another member has."""
-        committed = _CommittedVersion(
-            version=info.version,
-            voters_since=info.voters_since,
-            recovery=info.recovery,
-            address=info.address,
-            has_quorum=info.has_quorum,
-        )
-        self._backup_check = _BackupCheck(committed, tier_map.voters_since, self._next_barrier_id())
-
     @staticmethod
     def _is_ahead(info: ClusterInfo, tier_map: TierMap) -> bool:
         """Return whether the sender's tier map is a later version of this node's, and not a fork.
@@ -434,10 +425,6 @@ class Identity:
         """
         is_newer = (info.voters_since, info.version) > (tier_map.voters_since, tier_map.version)
         return is_newer and info.recovery == tier_map.recovery
-
-    def _next_barrier_id(self) -> str:
-        self._barriers_sent += 1
-        return f"{self._process_id}/check/{self._barriers_sent}"
 
     def _note_foreign_node(self, node: str, tier_map: TierMap) -> list[Action]:
         """Record and log, once, that another cluster answers at this member's address."""
@@ -472,18 +459,8 @@ class Identity:
         log_version = result.version
         if log_version is None or check.has_log_been_replaced(tier_map):
             return []
-        return self._handle_missing_versions(check.committed, log_version, tier_map)
 
-    def _handle_missing_versions(
-        self, committed: _CommittedVersion, log_version: int, tier_map: TierMap
-    ) -> list[Action]:
-        """Exit, or have the map repaired, if our Raft log turns out to be an old backup.
-
-        Args:
-            committed: A map version that is known to have been committed, and who reported it.
-            log_version: The version at which our log ends.
-            tier_map: The map that our log has produced.
-        """
+        committed = check.committed
         is_missing_versions = committed.version > log_version
         is_missing_new_voters = committed.voters_since > tier_map.voters_since
         if not is_missing_versions and not is_missing_new_voters:

@@ -129,7 +129,11 @@ class ReplicaHealth:
             return []
 
         # After a join, and when the copying begins or ends, wait for a new report on its progress.
-        self._track_phase(_Phase(incarnation, me.backfilling), tier_map.version, now)
+        phase = _Phase(incarnation, me.backfilling)
+        if phase != self._phase:
+            self._phase = phase
+            self._phase_version = tier_map.version
+            self._progress_at = now  # The backfill's timeout starts here.
         if self._is_report_outdated:
             return []
 
@@ -140,23 +144,15 @@ class ReplicaHealth:
             urgent.append(self._backfilled_proposal(tier_map, me))
         urgent += self._guest_replica_proposals(tier_map, me)
 
-        return urgent + self._throttled_proposals(tier_map, me, timeout_multiplier, now)
-
-    def _throttled_proposals(
-        self, tier_map: TierMap, me: Member, timeout_multiplier: float, now: float
-    ) -> list[Proposal]:
-        """Return the reports that a large cluster may delay, if they are due by now.
-
-        They say that a replica has stopped or resumed answering, or that this node has fetched the
-        writes that it missed.
-        """
+        # A large cluster may delay the reports that a replica has stopped or resumed answering, and
+        # that this node has fetched the writes that it missed.
         self._update_backoffs(tier_map, now)
         proposals = self._replica_proposals(tier_map, me, now)
         if self._has_caught_up(tier_map, me):
             proposals.append(self._backfilled_proposal(tier_map, me))
 
         multiplier = max(timeout_multiplier, self._timeout_multiplier)
-        return self._throttle.select_due(proposals, tier_map, multiplier, now)
+        return urgent + self._throttle.select_due(proposals, tier_map, multiplier, now)
 
     @property
     def _is_report_outdated(self) -> bool:
@@ -252,16 +248,6 @@ class ReplicaHealth:
         )
         is_report_current = self._report_map_version >= tier_map.version
         return self._is_fully_synced and is_report_current and not is_missing_writes
-
-    def _track_phase(self, phase: _Phase, version: int, now: float) -> None:
-        """Record the map version and time at which this node joined, or began or ended a backfill.
-
-        Older reports of the shard are ignored, and the backfill's timeout starts here.
-        """
-        if phase != self._phase:
-            self._phase = phase
-            self._phase_version = version
-            self._progress_at = now
 
     def _is_probably_isolated(self, tier_map: TierMap, me: Member, now: float) -> bool:
         """Return whether this node, rather than its silent replicas, is probably the one cut off.

@@ -194,7 +194,17 @@ class Resumption:
         ``incarnation`` is the id of this node's current run. ``disk_saved_by`` is the id of the run
         that saved this node's disk when it shut down, if known.
         """
-        suspicion = self._update_suspicion(tier_map, incarnation, disk_saved_by)
+        # Once the suspicion is cleared, it stays so for the life of this process.
+        suspicion = StopVerdict.CLEARED
+        if not self._is_suspicion_cleared:
+            verdict_from_map = self._assess_from_map(tier_map, incarnation, disk_saved_by)
+            self._is_suspicion_cleared = (
+                tier_map.is_stopped  # The map records the stop by now.
+                or self._is_stop_irrelevant(verdict_from_map, tier_map, incarnation, disk_saved_by)
+                or self._do_pings_show_running_cluster(tier_map, incarnation)
+            )
+            if not self._is_suspicion_cleared:
+                suspicion = verdict_from_map
 
         # Whatever we suspect, the cluster has stopped if we know that most members have shut down.
         ended_incarnations = dict(self._exited_incarnations)
@@ -202,24 +212,6 @@ class Resumption:
         if _is_only_minority_running(tier_map, ended_incarnations):
             return StopVerdict.STOPPED
         return suspicion
-
-    def _update_suspicion(
-        self, tier_map: TierMap, incarnation: str, disk_saved_by: str | None
-    ) -> StopVerdict:
-        """Return whether the map or our disk suggests a cluster stop, unless that is settled.
-
-        Once the question is settled, the result is CLEARED for the life of this process.
-        """
-        if self._is_suspicion_cleared:
-            return StopVerdict.CLEARED
-
-        suspicion = self._assess_from_map(tier_map, incarnation, disk_saved_by)
-        self._is_suspicion_cleared = (
-            tier_map.is_stopped  # The map records the stop by now.
-            or self._is_stop_irrelevant(suspicion, tier_map, incarnation, disk_saved_by)
-            or self._do_pings_show_running_cluster(tier_map, incarnation)
-        )
-        return StopVerdict.CLEARED if self._is_suspicion_cleared else suspicion
 
     def _assess_from_map(
         self, tier_map: TierMap, incarnation: str, disk_saved_by: str | None
@@ -235,14 +227,8 @@ class Resumption:
         if not has_persistent_values:
             return StopVerdict.NO_SUSPICION
 
-        return self._assess_crash(tier_map, incarnation)
-
-    def _assess_crash(self, tier_map: TierMap, incarnation: str) -> StopVerdict:
-        """Work out whether this starting node must check that the other members have not crashed.
-
-        It would check by listening for their pings. But the members ping only the few nodes that
-        grant their leases, so any other node cannot tell.
-        """
+        # This node would check for a crash by listening for pings. But the members ping only the
+        # few nodes that grant their leases, so any other node cannot tell.
         me = tier_map.member(self._settings.id)
         hears_all_pings = self._settings.id in tier_map.lease_grantors
 
@@ -273,21 +259,17 @@ class Resumption:
         if me is not None and me.serves and me.incarnation == disk_saved_by:
             self._has_sign_of_clean_stop = True
 
+        # Remember if the map shows a voter as cleanly stopped, because later maps may not. Only a
+        # grantor does so, as no other node gets enough pings to check whether the members run.
+        is_grantor = self._settings.id in tier_map.lease_grantors
+        if is_grantor and any(voter.has_stopped_cleanly for voter in tier_map.voters):
+            self._has_seen_stopped_voter = True
+
         # Sign 2: a voter was stopped, and the remaining members are too few to record their stops.
-        self._remember_stopped_voter(tier_map)
         others = _others_serving(tier_map, node)
         do_others_lack_quorum = bool(others) and not _form_quorum(others, tier_map)
         if self._has_seen_stopped_voter and do_others_lack_quorum:
             self._has_sign_of_clean_stop = True
-
-    def _remember_stopped_voter(self, tier_map: TierMap) -> None:
-        """Remember if the map shows a voter as cleanly stopped, because later maps may not.
-
-        Only a grantor does so. No other node gets enough pings to check whether the members run.
-        """
-        is_grantor = self._settings.id in tier_map.lease_grantors
-        if is_grantor and any(voter.has_stopped_cleanly for voter in tier_map.voters):
-            self._has_seen_stopped_voter = True
 
     def _is_stop_irrelevant(
         self,
@@ -335,7 +317,14 @@ class Resumption:
         members would lose the persistent values on their disks.
         """
         node = self._settings.id
-        pings = self._pings_of_serving_members(tier_map)
+
+        # Collect the last ping of each other serving member from which this node has heard.
+        pings = {}
+        for member in _others_serving(tier_map, self._settings.id):
+            ping = self._last_ping(member)
+            if ping is not None:
+                pings[member.id] = ping
+
         if not pings:
             return False
 
@@ -352,13 +341,8 @@ class Resumption:
         live_grantors = pings.keys() & grantors
         if len(live_grantors) > len(grantors) / 2:
             return True  # A majority of the grantors is running.
-        return self._can_do_without_silent_members(tier_map, incarnation, pings)
 
-    def _can_do_without_silent_members(
-        self, tier_map: TierMap, incarnation: str, pings: Mapping[str, PingReceived]
-    ) -> bool:
-        """Return whether the members that have sent ``pings`` hold all entries between them."""
-        node = self._settings.id
+        # Otherwise the members that have pinged must hold all entries between them.
         silent_members = [m.id for m in _others_serving(tier_map, node) if m.id not in pings]
         if _is_previous_process_listed(tier_map.member(node), incarnation):
             silent_members.append(node)  # Our own previous process is gone too.
@@ -368,15 +352,6 @@ class Resumption:
         if len(silent_members) > 1:
             return False  # Together they may have all copies of some entry.
         return _do_others_have_copies(silent_members[0], pings, tier_map)
-
-    def _pings_of_serving_members(self, tier_map: TierMap) -> dict[str, PingReceived]:
-        """Return the last ping of each other serving member from which this node has heard."""
-        pings = {}
-        for member in _others_serving(tier_map, self._settings.id):
-            ping = self._last_ping(member)
-            if ping is not None:
-                pings[member.id] = ping
-        return pings
 
     def resume(
         self, tier_map: TierMap, timeout_multiplier: float, now: float
