@@ -83,7 +83,13 @@ def node_joined(tier_map: TierMap, command: NodeJoined) -> Verdict:
     if member.state is NodeState.LEFT:
         return refused(f"{member.id} was permanently {member.reason or 'removed'}")
     if member.incarnation == command.incarnation:
-        return _answer_duplicate_join(member)
+        # The map has already applied this join. If the member has gone DOWN since, the node must
+        # join under a new incarnation.
+        if member.state is NodeState.UP:
+            return noop(f"{member.id} has joined as {member.incarnation} already")
+        return stale(
+            f"the run {member.incarnation} of {member.id} has ended; the node must join again"
+        )
 
     # Each join has an id (its incarnation), and names the one that it replaces. Without this check:
     #   1. A node proposes its join, and dies. The proposal is still on its way.
@@ -97,17 +103,6 @@ def node_joined(tier_map: TierMap, command: NodeJoined) -> Verdict:
     return _accept_join(tier_map, rejoined_member, command)
 
 
-def _answer_duplicate_join(member: Member) -> Verdict:
-    """Answer a duplicate of a join command that the tier map has already applied.
-
-    The duplicate is a no-op while the member is UP. If the member has gone DOWN since, the command
-    is stale, and the node must join under a new incarnation.
-    """
-    if member.state is NodeState.UP:
-        return noop(f"{member.id} has joined as {member.incarnation} already")
-    return stale(f"the run {member.incarnation} of {member.id} has ended; the node must join again")
-
-
 def _add_new_member(tier_map: TierMap, command: NodeJoined) -> Verdict:
     """Add a node that joins for the first time, unless the cluster has reached MAX_MEMBERS."""
     if command.expected:
@@ -117,7 +112,18 @@ def _add_new_member(tier_map: TierMap, command: NodeJoined) -> Verdict:
     if len(map_with_room.members) >= MAX_MEMBERS:
         return refused(f"the cluster has {MAX_MEMBERS} members, which is the limit")
 
-    member = _create_member(command, _choose_raft_address(tier_map, command))
+    member = Member(
+        id=command.node,
+        address=command.address,
+        raft=_choose_raft_address(tier_map, command),
+        weight=command.weight,
+        incarnation=command.incarnation,
+        reason="joined",
+        reason_code=ReasonCode.JOINED,
+        host=command.host,
+        zone=command.zone,
+        declines_vote=command.declines_vote,
+    )
     return _accept_join(map_with_room, member, command)
 
 
@@ -143,7 +149,12 @@ def _accept_join(tier_map: TierMap, member: Member, command: NodeJoined) -> Verd
     """
     is_first_join = not command.expected  # It replaces no earlier join.
     if is_first_join and _is_added_to_drained_node(tier_map, member):
-        member = _mark_all_tiers_drained(member)
+        reason = f"{member.first_member} is drained"
+        tiers = tuple(
+            replace(record, admin=AdminState.OUT, reason=reason, reason_code=ReasonCode.DRAINED)
+            for record in member.tiers
+        )
+        member = replace(member, tiers=tiers)
 
     is_founder = not tier_map.cluster and not tier_map.members
     if is_founder:
@@ -165,44 +176,26 @@ def _accept_join(tier_map: TierMap, member: Member, command: NodeJoined) -> Verd
     return done(_with_joined_member(tier_map, member, command), reason)
 
 
-def _mark_all_tiers_drained(member: Member) -> Member:
-    """Return a new shard's record with its tiers out of service, as its node is drained."""
-    reason = f"{member.first_member} is drained"
-    tiers = tuple(
-        replace(record, admin=AdminState.OUT, reason=reason, reason_code=ReasonCode.DRAINED)
-        for record in member.tiers
-    )
-    return replace(member, tiers=tiers)
-
-
 def _is_added_to_drained_node(tier_map: TierMap, new_member: Member) -> bool:
     """Return whether a new member is an extra shard of a node that an operator has drained.
 
     For example, an operator drains the node n1, and then restarts it with more shards. The operator
     still expects n1 to hold nothing, so its new shard n1.3 must start out drained too.
     """
-    existing_shards = _find_existing_shards(tier_map, new_member)
-    if not existing_shards:
-        return False
-    return all(_is_drained_or_draining(shard) for shard in existing_shards)
-
-
-def _find_existing_shards(tier_map: TierMap, new_member: Member) -> list[Member]:
-    """Return the shards that a node already has when ``new_member`` is added to it.
-
-    For the new member n1.2, these would be n1 and n1.1. If the new member is itself the node's
-    first or only shard, the list is empty.
-    """
     map_after_join = with_member(tier_map, new_member)
     if not map_after_join.is_additional_shard(new_member):
-        return []
+        return False
 
+    # For the new member n1.2, the existing shards would be n1 and n1.1.
     node_id = map_after_join.node_id_of(new_member)
     shards = [member for member in tier_map.present if map_after_join.node_id_of(member) == node_id]
 
     # Readmitting a removed shard clears its drain. Until that shard joins again, its record says
     # nothing about whether the node is drained.
-    return [shard for shard in shards if not shard.is_newly_readmitted]
+    existing_shards = [shard for shard in shards if not shard.is_newly_readmitted]
+    if not existing_shards:
+        return False
+    return all(_is_drained_or_draining(shard) for shard in existing_shards)
 
 
 def _is_drained_or_draining(member: Member) -> bool:
@@ -253,22 +246,6 @@ def _make_room(tier_map: TierMap) -> TierMap:
 
     oldest = min(removed, key=lambda member: (member.since_version, member.id))
     return replace(tier_map, members=tuple(m for m in tier_map.members if m is not oldest))
-
-
-def _create_member(command: NodeJoined, raft_address: str) -> Member:
-    """Build the record of a node that joins for the first time."""
-    return Member(
-        id=command.node,
-        address=command.address,
-        raft=raft_address,
-        weight=command.weight,
-        incarnation=command.incarnation,
-        reason="joined",
-        reason_code=ReasonCode.JOINED,
-        host=command.host,
-        zone=command.zone,
-        declines_vote=command.declines_vote,
-    )
 
 
 def _update_rejoining_member(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:

@@ -35,20 +35,6 @@ def report_unreachable(tier_map: TierMap, command: ReportUnreachable) -> Verdict
     This only adds the reports to the map. `normalize_reports` later marks a member DOWN if it has
     enough of them.
     """
-    verdict = _add_reports(tier_map, command)
-    if verdict.after is None:
-        return verdict
-
-    # If the reports would leave only stopping members, the whole cluster is going down. Mark it as
-    # stopped first, so that the next start waits for the reported members' disks too.
-    map_after_reports = normalize_reports(verdict.after)
-    if must_stop_first(map_after_reports):
-        return report_unreachable(with_stop(tier_map), command)
-    return verdict
-
-
-def _add_reports(tier_map: TierMap, command: ReportUnreachable) -> Verdict:
-    """Note on each member that the command names that the command's sender cannot reach it."""
     reporter_rejection = _check_reporter(tier_map, command)
 
     # For each member, collect its new record, or the verdict that says why it is unchanged.
@@ -63,7 +49,17 @@ def _add_reports(tier_map: TierMap, command: ReportUnreachable) -> Verdict:
             results.append(member)
         else:
             results.append(_add_report(member, command, reporter_rejection))
-    return _combine_results(tier_map, results)
+
+    verdict = _combine_results(tier_map, results)
+    if verdict.after is None:
+        return verdict
+
+    # If the reports would leave only stopping members, the whole cluster is going down. Mark it as
+    # stopped first, so that the next start waits for the reported members' disks too.
+    map_after_reports = normalize_reports(verdict.after)
+    if must_stop_first(map_after_reports):
+        return report_unreachable(with_stop(tier_map), command)
+    return verdict
 
 
 def _check_reporter(tier_map: TierMap, command: ReportUnreachable) -> Verdict | None:
@@ -173,7 +169,10 @@ def _chosen_grantors(members: Sequence[Member]) -> set[str]:
 
     chosen: list[Member] = []
     while candidates and len(chosen) < MAX_GRANTORS:
-        best = _pick_from_least_used_domain(candidates, chosen, domain_of)
+        # Take the first candidate whose domain, and then host, has the fewest chosen members.
+        per_domain = Counter(domain_of(member) for member in chosen)
+        per_host = Counter(member.machine for member in chosen)
+        best = min(candidates, key=lambda m: (per_domain[domain_of(m)], per_host[m.machine]))
         chosen.append(best)
         candidates.remove(best)
 
@@ -182,15 +181,6 @@ def _chosen_grantors(members: Sequence[Member]) -> set[str]:
     while _has_dominant_domain([domain_of(member) for member in chosen]):
         chosen.pop()
     return {member.id for member in chosen}
-
-
-def _pick_from_least_used_domain(
-    candidates: list[Member], chosen: list[Member], domain_of: Callable[[Member], str]
-) -> Member:
-    """Return the first candidate whose domain, and then host, has the fewest chosen members."""
-    per_domain = Counter(domain_of(member) for member in chosen)
-    per_host = Counter(member.machine for member in chosen)
-    return min(candidates, key=lambda m: (per_domain[domain_of(m)], per_host[m.machine]))
 
 
 def _has_dominant_domain(grantor_domains: list[str]) -> bool:

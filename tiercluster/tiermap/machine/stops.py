@@ -122,7 +122,12 @@ def node_saved(tier_map: TierMap, command: NodeSaved) -> Verdict:
     report = Saved(
         node=member.id, incarnation=member.incarnation, entries=command.entries, lost=command.lost
     )
-    stop = _add_saved_report(tier_map, report)
+
+    # The reports of members that the map has forgotten are dropped.
+    stop = tier_map.stop
+    reports = {earlier.node: earlier for earlier in stop.saved if tier_map.member(earlier.node)}
+    reports[report.node] = report
+    stop = replace(stop, saved=tuple(reports[node] for node in sorted(reports)))
 
     # Record whether the member's replicas had confirmed all its writes, and whether the member had
     # all its own entries. From these two facts, the next start decides which copies to trust.
@@ -133,14 +138,6 @@ def node_saved(tier_map: TierMap, command: NodeSaved) -> Verdict:
     after = record_complete_disk(after, member.id, command.complete_version)
 
     return done(after, f"{member.id} has closed its disk")
-
-
-def _add_saved_report(tier_map: TierMap, report: Saved) -> ClusterStop:
-    """Return the map's record of the stop with this report, less those of forgotten members."""
-    stop = tier_map.stop
-    reports = {earlier.node: earlier for earlier in stop.saved if tier_map.member(earlier.node)}
-    reports[report.node] = report
-    return replace(stop, saved=tuple(reports[node] for node in sorted(reports)))
 
 
 def record_complete_disk(tier_map: TierMap, node: str, complete_version: int) -> TierMap:
@@ -332,7 +329,9 @@ def normalize_stop(before: TierMap, after: TierMap, version: int) -> TierMap:
     """
     if after.is_stopped:
         if before.is_stopped:
-            after = _keep_hash_ring(before, after)
+            # Keys must not move in a stopped cluster, even if members have come or gone.
+            would_ring_change = before.ring != after.new_ring
+            after = replace(after, old_ring=before.ring if would_ring_change else ())
         return _normalize_stopped_cluster(before, after)
 
     after = normalize_replicas(before, after, version)
@@ -347,26 +346,13 @@ def normalize_stop(before: TierMap, after: TierMap, version: int) -> TierMap:
     return _normalize_stopped_cluster(before, after)
 
 
-def _keep_hash_ring(before: TierMap, after: TierMap) -> TierMap:
-    """Keep keys from moving in a stopped cluster, even if members have come or gone."""
-    would_ring_change = before.ring != after.new_ring
-    return replace(after, old_ring=before.ring if would_ring_change else ())
-
-
 def _normalize_stopped_cluster(before: TierMap, after: TierMap) -> TierMap:
     """Update a stopped cluster's members. If it has just stopped, record who served until now."""
     if not before.is_stopped:
         last_serving = tuple(member.id for member in before.serving)
         after = replace(after, stop=replace(after.stop, served=last_serving))
-    return _update_stopped_members(before, after)
 
-
-def _update_stopped_members(before: TierMap, after: TierMap) -> TierMap:
-    """Update the members' records in a stopped cluster, after a change of the map.
-
-    Once all stopping members have saved their entries, they are marked DOWN together. And if a
-    member's disk has been lost, the cluster stops waiting for it.
-    """
+    # Once all stopping members have saved their entries, they are marked DOWN together.
     have_all_saved = all(after.stop.report_of(m) is not None for m in after.members if m.stopping)
 
     members = []
@@ -377,19 +363,15 @@ def _update_stopped_members(before: TierMap, after: TierMap) -> TierMap:
 
         previous = before.member(member.id)
         if previous is not None:
-            updated = _keep_drains_pending(previous, updated)
+            # A member that has saved its entries continues its drains after the stop. Going DOWN
+            # has marked its draining tiers as drained, so undo that.
+            has_gone_down = previous.state is NodeState.UP and updated.state is NodeState.DOWN
+            if has_gone_down and updated.has_saved_disk:
+                updated = replace(updated, tiers=previous.tiers)
+
             updated = _forget_disk_if_lost(previous, updated, has_ledgers=after.has_ledgers)
         members.append(updated)
     return replace(after, members=tuple(members))
-
-
-def _keep_drains_pending(previous: Member, member: Member) -> Member:
-    """Let a member that has saved its entries in a cluster stop continue its drains afterwards."""
-    has_gone_down = previous.state is NodeState.UP and member.state is NodeState.DOWN
-    if has_gone_down and member.has_saved_disk:
-        # Going DOWN has marked its draining tiers as drained, so undo that.
-        return replace(member, tiers=previous.tiers)
-    return member
 
 
 def _forget_disk_if_lost(previous: Member, member: Member, *, has_ledgers: bool) -> Member:

@@ -67,8 +67,18 @@ def tier_failed(tier_map: TierMap, command: TierFailed) -> Verdict:
         return noop(f"{command.ref} is already DOWN")
 
     # Run the safety checks on the map as it would be without the tier.
-    after = with_record(tier_map, command.ref, _mark_failed(record, command))
-    refusal = _refusal_of_failure(tier_map, after, command)
+    failed_record = replace(
+        record,
+        health=Health.DOWN,
+        suspect=False,
+        reason=command.reason,
+        reason_code=ReasonCode.SLOW if command.is_slow else ReasonCode.FAILED,
+        evidence=command.evidence,
+    )
+    after = with_record(tier_map, command.ref, failed_record)
+    refusal = guard.refusal_of_slow(tier_map, command.ref) if command.is_slow else None
+    if refusal is None:
+        refusal = Guard.of(tier_map).refusal(tier_map, after)
     if refusal is None:
         return done(after)
 
@@ -77,40 +87,15 @@ def tier_failed(tier_map: TierMap, command: TierFailed) -> Verdict:
     reason = brief(f"refused by a safety check: {refusal}")
     if command.is_slow or record.suspect:
         return refused(reason)
-    suspect_record = _mark_suspect(record, command, reason)
-    return refused(reason, after=with_record(tier_map, command.ref, suspect_record))
 
-
-def _refusal_of_failure(before: TierMap, after: TierMap, command: TierFailed) -> str | None:
-    """Return why a failed or slow tier must stay in service, or None if it may be taken out."""
-    if command.is_slow:
-        refusal = guard.refusal_of_slow(before, command.ref)
-        if refusal is not None:
-            return refusal
-    return Guard.of(before).refusal(before, after)
-
-
-def _mark_failed(record: TierRecord, command: TierFailed) -> TierRecord:
-    """Return the tier's record marked as DOWN, with the command's reason and evidence."""
-    return replace(
-        record,
-        health=Health.DOWN,
-        suspect=False,
-        reason=command.reason,
-        reason_code=ReasonCode.SLOW if command.is_slow else ReasonCode.FAILED,
-        evidence=command.evidence,
-    )
-
-
-def _mark_suspect(record: TierRecord, command: TierFailed, reason: str) -> TierRecord:
-    """Flag a failing tier as suspect: it stays UP because too many tiers are out of service."""
-    return replace(
+    suspect_record = replace(
         record,
         suspect=True,
         reason=reason,
         reason_code=ReasonCode.SUSPECTED,
         evidence=command.evidence,
     )
+    return refused(reason, after=with_record(tier_map, command.ref, suspect_record))
 
 
 def tier_recovering(tier_map: TierMap, command: TierRecovering) -> Verdict:
@@ -302,7 +287,14 @@ def _start_tier_drain(record: TierRecord, member: Member, command: Drain) -> Tie
 
     if record.admin is AdminState.DRAINING:
         # Repeating the command can only turn a normal drain into a forced one.
-        return _force_drain(record) if command.force else record
+        if not command.force or record.drain_mode is not DrainMode.NORMAL:
+            return record
+        return replace(
+            record,
+            drain_mode=DrainMode.FORCED,
+            reason="drain forced",
+            reason_code=ReasonCode.DRAIN_FORCED,
+        )
 
     # OUT tells an operator that the disk may be unplugged. So on a running node, even a failed tier
     # is DRAINING until the node reports that it has closed the tier.
@@ -323,18 +315,6 @@ def _start_tier_drain(record: TierRecord, member: Member, command: Drain) -> Tie
         reason = "drain requested"
     return replace(
         record, admin=admin, drain_mode=mode, reason=reason, reason_code=code, evidence=()
-    )
-
-
-def _force_drain(record: TierRecord) -> TierRecord:
-    """Return the record of a draining tier with its drain forced, unless it was forced before."""
-    if record.drain_mode is not DrainMode.NORMAL:
-        return record
-    return replace(
-        record,
-        drain_mode=DrainMode.FORCED,
-        reason="drain forced",
-        reason_code=ReasonCode.DRAIN_FORCED,
     )
 
 
