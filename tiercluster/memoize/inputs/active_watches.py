@@ -207,19 +207,14 @@ def _watches_of_spawning_greenlet() -> Sequence[Watch]:
     # Reading ``gr_context`` raises AttributeError once there are no more ancestors, and ValueError
     # for a greenlet that is running in another thread. Either ends the search.
     with suppress(AttributeError, ValueError):
-        for ancestor in _ancestors_of(greenlet_module.getcurrent()):
+        ancestor = greenlet_module.getcurrent()
+        for _ in range(MAX_SPAWNERS):
+            ancestor = _spawner_of(ancestor)
             context = ancestor.gr_context or {}
             watches = context.get(_context_watches)
             if watches:
                 return tuple(watches)
     return ()
-
-
-def _ancestors_of(greenlet: Any) -> Iterator[Any]:
-    """Yield the greenlet that spawned this one, the one that spawned that, and so on."""
-    for _ in range(MAX_SPAWNERS):
-        greenlet = _spawner_of(greenlet)
-        yield greenlet
 
 
 def _spawner_of(greenlet: Any) -> Any:

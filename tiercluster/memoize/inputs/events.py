@@ -13,7 +13,7 @@ import re
 import stat
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from traceback import walk_stack
 from types import CodeType, FrameType
@@ -49,7 +49,7 @@ from .earlier_runs import CONNECTIONS, LIBRARY_VARIABLES
 from .files import Listing
 from .library_variables import may_affect_result
 from .reader_calls import READER
-from .watching import VariableRead, Watch
+from .watching import VariableRead
 
 _THREAD_POOL_MODULE = "concurrent.futures.thread"
 _SINGLE_VARIABLE_METHODS = ("get", "__contains__")  # of `os.environ`; copying it calls neither
@@ -137,7 +137,14 @@ def _on_open(frame: FrameType, path: Any, mode: object, flags: int) -> None:
         elif is_write_only:
             watch.record_write(name, caller, is_append=True)
         else:
-            _record_file_read(watch, frame, name, caller)
+            watch.record_read(name, caller)
+            kept_files.remember(frame, name, caller, watch)
+
+            # Note which of the user's functions are running, in case one keeps the data.
+            watch.record_readers(name, caller, _user_code_on_stack(frame))
+
+            if watch.read_listener is not None:  # It tracks what plugins read as they load.
+                watch.read_listener.on_file_read(frame, os_path.abspath(name))
             if is_read_write:
                 watch.record_write(name, caller, is_append=bool(flags & os.O_APPEND))
 
@@ -152,24 +159,15 @@ def _skip_data_loader(frame: FrameType) -> FrameType | None:
     return frame.f_back if is_in_loader else frame
 
 
-def _record_file_read(watch: Watch, frame: FrameType, name: str, caller: Caller) -> None:
-    """Record that a running cached function reads a file, and who may keep the file's data."""
-    watch.record_read(name, caller)
-    kept_files.remember(frame, name, caller, watch)
-
-    # Note which of the user's functions are running, in case one keeps the data.
-    watch.record_readers(name, caller, _user_code_on_stack(frame))
-
-    if watch.read_listener is not None:  # It tracks what plugins read as they load.
-        watch.read_listener.on_file_read(frame, os_path.abspath(name))
-
-
 @handles("sqlite3.connect")
 def _on_sqlite_connect(frame: FrameType, database: Any) -> None:
     """Record the file of an SQLite database as read."""
-    name = _sqlite_file_name(database)
-    if name is None:
+    name = os.fsdecode(database)
+    if name.startswith("file:"):
+        name = slashed(unquote(urlsplit(name).path))
+    if name in ("", ":memory:"):  # a temporary database
         return
+
     caller = find_caller(frame)
     if caller is None:
         return
@@ -178,14 +176,6 @@ def _on_sqlite_connect(frame: FrameType, database: Any) -> None:
         watch.record_read(name, caller, is_database=True)
         kept_files.remember(frame, name, caller, watch)
         watch.record_readers(name, caller, _user_code_on_stack(frame))
-
-
-def _sqlite_file_name(database: Any) -> str | None:
-    """Return the file that a path or a ``file:`` URI names, or None for a temporary database."""
-    name = os.fsdecode(database)
-    if name.startswith("file:"):
-        name = slashed(unquote(urlsplit(name).path))
-    return None if name in ("", ":memory:") else name
 
 
 def _user_code_on_stack(frame: FrameType) -> list[CodeType]:
@@ -282,33 +272,23 @@ def on_stat(path: Any, dir_fd: int | None, result: object) -> None:
 def _record_existing_path(frame: FrameType, path: Any, dir_fd: int | None, mode: int) -> None:
     """Record a successful `os.stat` as an input, according to why the function has called it."""
     if stat.S_ISLNK(mode):
+        # The result may depend on where the link points, as in ``Path("latest").resolve()``.
         if has_user_called(frame, _RESOLVE_FUNCTIONS):
-            _record_resolved_link(os.fsdecode(path))
-    elif has_user_called(frame, files.EXISTENCE_TESTS):
-        _record_existence_test(os.fsdecode(path))
-    elif stat.S_ISREG(mode) and dir_fd is None:
-        _record_examined_file(frame, os.fsdecode(path))
+            name = os.fsdecode(path)
+            for watch in watches_of_file(name):
+                watch.record_resolved_link(name)
 
-
-def _record_resolved_link(name: str) -> None:
-    """Record that the result depends on where a link points, as in ``Path("latest").resolve()``."""
-    for watch in watches_of_file(name):
-        watch.record_resolved_link(name)
-
-
-def _record_existence_test(name: str) -> None:
-    """Record that the result depends only on a path's existence, as in ``os.path.exists(name)``."""
-    for watch in watches_of_file(name):
-        watch.record_existence_test(name)
-
-
-def _record_examined_file(frame: FrameType, name: str) -> None:
-    """Record a file whose status was requested, as libraries do before reading it natively."""
-    if _is_irrelevant_lookup(frame, name):
-        return
-    if find_caller(frame) is not None:
+    elif has_user_called(frame, files.EXISTENCE_TESTS):  # as in ``os.path.exists(name)``
+        name = os.fsdecode(path)
         for watch in watches_of_file(name):
-            watch.record_examined_file(name)
+            watch.record_existence_test(name)
+
+    elif stat.S_ISREG(mode) and dir_fd is None:
+        # Libraries request a file's status before they read it natively.
+        name = os.fsdecode(path)
+        if not _is_irrelevant_lookup(frame, name) and find_caller(frame) is not None:
+            for watch in watches_of_file(name):
+                watch.record_examined_file(name)
 
 
 def _record_missing_path(frame: FrameType, name: str, dir_fd: int | None) -> None:
@@ -406,30 +386,19 @@ def _record_stringified_path(frame: FrameType | None, text: str) -> None:
     if is_argument_of_join:
         return
 
-    if watches:
-        _record_path_for_native_code(watches, frame, text, caller)
-    else:
-        _record_path_for_other_threads(text)
+    if not watches:  # This thread may still work for the cached functions in other threads.
+        for watch in list(RUNNING):
+            watch.record_stringified_path_of_other_thread(text)
+        return
 
-
-def _record_path_for_other_threads(path: str) -> None:
-    """Tell the cached functions in other threads about a path, as this thread may work for them."""
-    for watch in list(RUNNING):
-        watch.record_stringified_path_of_other_thread(path)
-
-
-def _record_path_for_native_code(
-    watches: Sequence[Watch], frame: FrameType, path: str, caller: Caller
-) -> None:
-    """Tell the running cached functions that native code may open a path, or is about to."""
     running_code = _user_code_on_stack(frame)
     for watch in watches:
-        watch.record_stringified_path(path, caller, running_code)
+        watch.record_stringified_path(text, caller, running_code)
 
     # Inside a function such as `read_parquet`, the file is about to be read.
     if caller is Caller.LIBRARY and _is_inside_reader(frame):
         for watch in watches:
-            watch.record_native_read(path)
+            watch.record_native_read(text)
 
 
 # --- programs, servers and threads ----------------------------------------------------------------
@@ -461,43 +430,22 @@ def _record_command(frame: FrameType, command: Any) -> None:
     if caller is None:
         return
 
-    arguments = _decode_arguments(command)
-    words = _split_into_words(arguments)
-    _record_command_words(arguments, words)
-    if words:
-        started_by = _who_chose_program(frame, caller)
-        record_program(_program_name(words), started_by)
-
-
-def _decode_arguments(command: Any) -> list[str]:
-    """Convert a command, which may be one string or a list of arguments, to a list of strings."""
     raw_arguments = command if isinstance(command, list | tuple) else [command]
-    return [slashed(os.fsdecode(argument)) for argument in raw_arguments]
+    arguments = [slashed(os.fsdecode(argument)) for argument in raw_arguments]
 
-
-def _record_command_words(arguments: list[str], words: list[str]) -> None:
-    """Tell the running cached functions about the parts of a command, up to a limit."""
+    # Split the command at whitespace, quotes and shell operators, to find the file names in it.
+    # For example, ``["sort a.txt >b.txt", "--key=2"]`` gives sort, a.txt, b.txt, --key and 2.
+    words = re.findall(r"""[^\s=<>|;'"]+""", " ".join(arguments))
     for watch in active_watches():
         if len(watch.command_words) < watching.MAX_WATCHED:
             watch.command_words.update(arguments, words)
 
-
-def _who_chose_program(frame: FrameType, caller: Caller) -> Caller:
-    """Return whether the program that is being started is the user's choice or a library's.
-
-    With ``subprocess.run(["sort"])``, the caller has chosen the program. But if the caller uses
-    `platform`, and that starts ``uname``, the program counts as a library's.
-    """
-    is_chosen_by_caller = outermost_standard_package(frame) in _PROGRAM_STARTERS
-    return caller if is_chosen_by_caller else Caller.LIBRARY
-
-
-def _split_into_words(arguments: list[str]) -> list[str]:
-    """Split a command at whitespace, quotes and shell operators, to find the file names in it.
-
-    For example, ``["sort a.txt >b.txt", "--key=2"]`` gives sort, a.txt, b.txt, --key and 2.
-    """
-    return re.findall(r"""[^\s=<>|;'"]+""", " ".join(arguments))
+    if words:
+        # With ``subprocess.run(["sort"])``, the caller has chosen the program. But if the caller
+        # uses `platform`, and that starts ``uname``, the program counts as a library's.
+        is_chosen_by_caller = outermost_standard_package(frame) in _PROGRAM_STARTERS
+        started_by = caller if is_chosen_by_caller else Caller.LIBRARY
+        record_program(_program_name(words), started_by)
 
 
 def _program_name(words: list[str]) -> str:
@@ -619,25 +567,12 @@ def _record_variable(
     frame: FrameType, name: str, value: str | None, caller: Caller
 ) -> Caller | None:
     """Record a read of an environment variable. Return whose further reads can be skipped."""
-    recorded_reads = _report_variable_to_watches(frame, name, value, caller)
-    if any(read is None for read in recorded_reads):
-        return None  # Some cached function has not recorded it, and may need the next read.
-
-    if caller is Caller.LIBRARY:
-        _remember_if_library_keeps(frame, name, value)
-
-    # Where only a library's read is on record, a later read by the user's code still matters.
-    has_library_read = any(read and read.caller is Caller.LIBRARY for read in recorded_reads)
-    return Caller.LIBRARY if has_library_read else Caller.USER
-
-
-def _report_variable_to_watches(
-    frame: FrameType, name: str, value: str | None, caller: Caller
-) -> list[VariableRead | None]:
-    """Tell each running cached function about a read, and return what each now has on record."""
-    recorded_reads = []
+    recorded_reads: list[VariableRead | None] = []
     for watch in watches_of_variable(name):
-        if _may_be_copying_environment(frame):
+        # Unlike ``os.environ.get(name)``, ``os.environ[name]`` may be a step of
+        # ``dict(os.environ)``, which makes nothing an input.
+        may_be_copying = frame.f_code.co_name not in _SINGLE_VARIABLE_METHODS
+        if may_be_copying:
             watch.record_environment_item(name, value, caller)  # ignores the steps of a copy
         else:
             watch.record_variable(name, value, caller)
@@ -645,22 +580,17 @@ def _report_variable_to_watches(
 
         if caller is Caller.USER and watch.read_listener is not None:
             watch.read_listener.on_variable_read(frame, name)
-    return recorded_reads
 
+    if any(read is None for read in recorded_reads):
+        return None  # Some cached function has not recorded it, and may need the next read.
 
-def _may_be_copying_environment(frame: FrameType) -> bool:
-    """Return whether a read may be a step of ``dict(os.environ)``, which makes nothing an input.
+    # A library may keep the value as a setting, for example in an API client. Later calls then
+    # depend on the variable without reading it.
+    if caller is Caller.LIBRARY:
+        is_client_setting = environment.selects_service(name) or is_secret(name, value)
+        if is_client_setting or may_affect_result(name):
+            LIBRARY_VARIABLES.remember(frame, name, for_library=True)
 
-    That is possible for ``os.environ[name]``, but not for ``os.environ.get(name)``.
-    """
-    return frame.f_code.co_name not in _SINGLE_VARIABLE_METHODS
-
-
-def _remember_if_library_keeps(frame: FrameType, name: str, value: str | None) -> None:
-    """Remember a variable that a library may keep as a setting, for example in an API client.
-
-    Later calls then depend on the variable without reading it.
-    """
-    is_client_setting = environment.selects_service(name) or is_secret(name, value)
-    if is_client_setting or may_affect_result(name):
-        LIBRARY_VARIABLES.remember(frame, name, for_library=True)
+    # Where only a library's read is on record, a later read by the user's code still matters.
+    has_library_read = any(read and read.caller is Caller.LIBRARY for read in recorded_reads)
+    return Caller.LIBRARY if has_library_read else Caller.USER

@@ -63,7 +63,10 @@ def remember(frame: FrameType, file_name: str, caller: Caller, watch: Watch) -> 
     """
     if caller is Caller.USER or watch is not innermost_watch():
         return
-    if _is_software(os_path.abspath(file_name), watch) or _is_cache_entry(file_name, watch):
+    if _is_software(os_path.abspath(file_name), watch):
+        return
+    is_cache_entry = _HASH().search(os_path.relpath(file_name, watch.directory))
+    if is_cache_entry:
         return
 
     path = os_path.realpath(file_name)
@@ -85,10 +88,6 @@ def remember(frame: FrameType, file_name: str, caller: Caller, watch: Watch) -> 
 def _is_software(path: str, watch: Watch) -> bool:
     is_installed = files.is_system_path(path) or files.is_library_path(path, watch.directory)
     return is_installed and not files.is_settings_file(path)
-
-
-def _is_cache_entry(name: str, watch: Watch) -> bool:
-    return bool(_HASH().search(os_path.relpath(name, watch.directory)))
 
 
 def _find_users(frame: FrameType, path: str) -> frozenset[Hashable]:
