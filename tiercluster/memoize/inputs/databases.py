@@ -70,7 +70,15 @@ def _read_views(name: str) -> list[str]:
     if duckdb is None:
         return []
 
-    for settings in _duckdb_settings_to_try():
+    # Try the safest settings first: if the file turns out to be SQLite's, DuckDB must not download
+    # an extension for it. But if the program has the database open, DuckDB refuses any settings
+    # that differ from the program's. So the usual ones are tried next.
+    settings_to_try: list[dict[str, Any]] = [
+        {"read_only": True, "config": {"autoinstall_known_extensions": False}},
+        {"read_only": True},
+        {},
+    ]
+    for settings in settings_to_try:
         try:
             with duckdb.connect(name, **settings) as connection:
                 return _query_duckdb(connection, _VIEWS_QUERY)
@@ -79,17 +87,3 @@ def _read_views(name: str) -> list[str]:
         except duckdb.Error:
             return []
     return []
-
-
-def _duckdb_settings_to_try() -> list[dict[str, Any]]:
-    """Return the arguments with which to try opening a DuckDB file, the safest first.
-
-    If the file turns out to be SQLite's, DuckDB must not download an extension for it. But if the
-    program has the database open, DuckDB refuses any settings that differ from the program's. So
-    the usual ones are tried next.
-    """
-    return [
-        {"read_only": True, "config": {"autoinstall_known_extensions": False}},
-        {"read_only": True},
-        {},
-    ]

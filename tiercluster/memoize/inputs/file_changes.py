@@ -5,7 +5,6 @@ Python reports only its own writes. For native code and other processes, this ha
 
 from __future__ import annotations
 
-import os
 import stat
 from functools import cached_property
 from typing import Final
@@ -32,13 +31,6 @@ _NATIVE_WRITER = lazy_pattern(
 )
 # A file of these formats may be read while the program still has it open for writing.
 _TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl")
-
-
-def _statuses_differ(before: os.stat_result | None, now: os.stat_result | None) -> bool:
-    """Return whether a file's inode, size or times have changed. None means that it is missing."""
-    stamp_before = stamp_of(before) if before else None
-    stamp_now = stamp_of(now) if now else None
-    return stamp_before != stamp_now
 
 
 def is_edited_since(path: str, time_ns: int) -> bool:
@@ -80,17 +72,15 @@ class FileChanges:
 
         opened_file = self.read.get(path)
         if opened_file is not None:
-            return _statuses_differ(opened_file.status, status)
+            stamp_before = stamp_of(opened_file.status) if opened_file.status else None
+            stamp_now = stamp_of(status) if status else None
+            return stamp_before != stamp_now
 
-        return (
-            path in self.added_or_removed
-            or self._has_changed_since_native_read(path)
-            or self._has_timestamp_within_run(path, status)
-        )
+        if path in self.added_or_removed or self._has_changed_since_native_read(path):
+            return True
 
-    def _has_timestamp_within_run(self, path: str, status: os.stat_result | None) -> bool:
-        """Return whether a file's time of last change lies between the run's start and now."""
-        # Ignore empty files, since merely reading a database can create an empty log beside it.
+        # Otherwise, go by the time of its last change. Ignore empty files, since merely reading a
+        # database can create an empty log beside it.
         if status is None or status.st_size == 0:
             return False
 
@@ -142,28 +132,19 @@ class FileChanges:
         if path in self.written or self.is_in_new_directory(path):
             return True
 
-        if not self._native_code_may_write(path):
+        # Native code may have written it if the code calls something like ``write_parquet``, or if
+        # a library was seen to write another file in the same directory.
+        directory = os_path.dirname(path)
+        if not (self.may_write_natively or directory in self._library_output_directories):
             return False
         if path in self.read:
             return False  # Python has opened it for reading.
-        return self.has_changed(path) and not self._is_input_of_native_reader(path)
+        if not self.has_changed(path):
+            return False
 
-    def _native_code_may_write(self, path: str) -> bool:
-        """Return whether anything suggests that native code has written a file.
-
-        That is so if the code calls something like ``write_parquet``, or if a library was seen to
-        write another file in the same directory.
-        """
-        directory = os_path.dirname(path)
-        return self.may_write_natively or directory in self._library_output_directories
-
-    def _is_input_of_native_reader(self, path: str) -> bool:
-        """Return whether a changed file is passed to a reader such as `read_csv`.
-
-        The file is then an input that somebody else has edited.
-        """
+        # A file that goes to a reader such as `read_csv` is an input that somebody else has edited.
         was_read_before_change = self._has_changed_since_native_read(path)
-        return was_read_before_change or self._strings.is_only_given_to_readers(path)
+        return not (was_read_before_change or self._strings.is_only_given_to_readers(path))
 
     def _has_changed_since_native_read(self, path: str) -> bool:
         """Return whether a file went to a function such as `read_csv`, and changed afterwards."""
@@ -216,9 +197,7 @@ class FileChanges:
         # A CSV file or the like is data, even if the program is still adding rows to it.
         if path.endswith(_TABLE_SUFFIXES):
             return False
-        return self._is_open_for_writing(path)
 
-    def _is_open_for_writing(self, path: str) -> bool:
         status = files.status_of(path)
         if status is None:
             return False

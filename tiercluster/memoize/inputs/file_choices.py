@@ -31,12 +31,6 @@ def _has_more_matches_than(limit: int, listing: Listing) -> bool:
     return any(matches_beyond_limit)
 
 
-def _lists_whole_project(listing: Listing) -> bool:
-    """Return whether a listing takes files of any type from a general folder, as ``./*`` does."""
-    lists_any_suffix = listing.pattern.endswith("*")
-    return lists_any_suffix and not is_specific_path(listing.directory)
-
-
 class FileChoices:
     """The files that one finished run chose from folders, listings and the matches of f-strings.
 
@@ -82,30 +76,22 @@ class FileChoices:
         ``photos/7.jpg``, it does not depend on the other photos. The list is empty if nothing shows
         which files it has used.
         """
-        used_matches = self._accessed_matches_of(fstring_glob)
+        # Take the matches that the function has opened, written or passed to a library.
+        accessed = [*self._opened_choices, *self._written_names]
+        for name in self._passed_paths:
+            if os_path.exists(name) and not self._is_only_previewed(name):
+                accessed.append(name)
+        used_matches = self._without_hard_coded(fstring_glob.matches_among(accessed))
         if used_matches:
             return used_matches
 
         # Otherwise, guess that it has used the matches that its arguments mention. A guess may be
         # wrong, so accept it only if there are too many matches to check them all cheaply.
-        mentioned_matches = self._mentioned_matches_of(fstring_glob)
+        mentioned = [*self._mentioned_files, *self._strings.named_directories]
+        mentioned_matches = self._without_hard_coded(fstring_glob.matches_among(mentioned))
         if mentioned_matches and _has_more_matches_than(named_files.MAX_GUESSED, fstring_glob):
             return mentioned_matches
         return []
-
-    def _accessed_matches_of(self, glob: Listing) -> list[str]:
-        """Return the matches that the function has opened, written or passed to a library."""
-        accessed = [*self._opened_choices, *self._written_names]
-        accessed += [name for name in self._passed_paths if self._is_existing_choice(name)]
-        return self._without_hard_coded(glob.matches_among(accessed))
-
-    def _mentioned_matches_of(self, glob: Listing) -> list[str]:
-        """Return the matches that the call mentions, unless their names are hard-coded."""
-        mentioned = [*self._mentioned_files, *self._strings.named_directories]
-        return self._without_hard_coded(glob.matches_among(mentioned))
-
-    def _is_existing_choice(self, name: str) -> bool:
-        return os_path.exists(name) and not self._is_only_previewed(name)
 
     def drop_unchosen(self, listing: Listing, names: Sequence[str]) -> list[str]:
         """Return the files of a directory listing, without those that the function has passed over.
@@ -115,8 +101,18 @@ class FileChoices:
         code may have read it without our knowledge.
         """
         opened = self._opened_among(names)
-        droppable_types = self._types_read_selectively(opened)  # such as {"*.jpg"}
-        if _lists_whole_project(listing):  # which does not make its source files inputs
+
+        # A run may open one file itself, and have native code or workers read all of them.
+        if may_read_unseen(self._watch, self._strings):
+            droppable_types = set[str]()
+        else:
+            # Neither a peek at the first file nor a fixed name like ``labels.csv`` is a choice.
+            chosen = [name for name in opened if not self._is_only_previewed(name)]
+            droppable_types = {file_type_of(name) for name in self._without_hard_coded(chosen)}
+
+        # A listing of the whole project, such as ``./*``, does not make its source files inputs.
+        lists_any_suffix = listing.pattern.endswith("*")
+        if lists_any_suffix and not is_specific_path(listing.directory):
             droppable_types |= SOURCE_TYPES
 
         def is_passed_over(name: str) -> bool:
@@ -124,23 +120,17 @@ class FileChoices:
 
         return [name for name in names if not is_passed_over(name)]
 
-    def _types_read_selectively(self, opened: Iterable[str]) -> set[str]:
-        """Return the file types, such as ``*.jpg``, of which the run read only the opened files."""
-        # A run may open one file itself, and have native code or workers read all of them.
-        if may_read_unseen(self._watch, self._strings):
-            return set()
-
-        # Neither a peek at the first file nor a fixed name like ``labels.csv`` is a choice.
-        chosen = [name for name in opened if not self._is_only_previewed(name)]
-        return {file_type_of(name) for name in self._without_hard_coded(chosen)}
-
     def may_read_unopened(self, names: Sequence[str]) -> bool:
         """Return whether native code may have read these files without Python's knowledge.
 
         That is unlikely if Python itself opened a file of each of their types in the same folder.
         A function that opens one ``.jpg`` through Python presumably opens all of them that way.
         """
-        opened_types = self._types_opened_in(self._common_folder_of(names))
+        opened_types = set()
+        for file_type, chosen_names in self.chosen_in(self._common_folder_of(names)).items():
+            first_path = self._changes.path_of(chosen_names[0])  # Opened files come first.
+            if first_path in self._changes.read:
+                opened_types.add(file_type)
         if not opened_types:
             return True
 
@@ -153,15 +143,6 @@ class FileChoices:
         ancestors_per_file = [set(path_and_parents(folder)) for folder in folders]
         common_ancestors = set.intersection(*ancestors_per_file)
         return self._changes.real_paths[max(common_ancestors, default="/")]
-
-    def _types_opened_in(self, folder_path: str) -> set[str]:
-        """Return the types, such as ``*.jpg``, of the chosen files that Python read in a folder."""
-        opened_types = set()
-        for file_type, chosen_names in self.chosen_in(folder_path).items():
-            first_path = self._changes.path_of(chosen_names[0])  # Opened files come first.
-            if first_path in self._changes.read:
-                opened_types.add(file_type)
-        return opened_types
 
     def is_log_or_output_for_call(self, name: str) -> bool:
         """Return whether a file is the program's log, or an output named after an argument."""
@@ -244,20 +225,16 @@ class FileChoices:
 
         previewed = set[str]()
         for listing, result in self._listings.items():
-            sample = self._sample_among(listing.paths_of(result.names))
-            if sample is not None:
-                previewed.add(sample)
+            names = listing.paths_of(result.names)
+            has_opened_only_first = names and self._opened_among(names) == {names[0]}
+            if not has_opened_only_first:
+                continue
+
+            # With the argument "amsterdam", ``amsterdam.csv`` was asked for, and is not a sample.
+            first_file = self._watch.absolute(names[0])
+            if not self._strings.is_named_after_argument(first_file):
+                previewed.add(first_file)
         return previewed
-
-    def _sample_among(self, names: Sequence[str]) -> str | None:
-        """Return the first file of a listing, if the function opened only that, as a sample."""
-        has_opened_only_first = names and self._opened_among(names) == {names[0]}
-        if not has_opened_only_first:
-            return None
-
-        # With the argument "amsterdam", ``amsterdam.csv`` was asked for, and is not a sample.
-        first_file = self._watch.absolute(names[0])
-        return None if self._strings.is_named_after_argument(first_file) else first_file
 
     def _opened_among(self, names: Iterable[str]) -> set[str]:
         return {name for name in names if self.is_opened(name)}

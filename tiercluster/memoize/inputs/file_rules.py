@@ -18,10 +18,9 @@ See docs/design/inputs.md#which-files-count.
 from __future__ import annotations
 
 import stat
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import cache, cached_property
 from glob import has_magic
-from os import stat_result
 from types import FunctionType, ModuleType, NoneType
 from typing import Any, Final, NamedTuple
 
@@ -101,16 +100,6 @@ def _is_identified_by_stamp(name: str) -> bool:
     if status is None or files.is_from_future(status):  # see `FileChanges.has_unknown_age`
         return False
     return file_hashes.has_reliable_stamp(name, status)
-
-
-def _may_refer_to_files(path: str, *, is_explicitly_named: bool) -> bool:
-    """Return whether a file may list other files, judging by its suffix.
-
-    A table such as ``manifest.csv`` may do so. But a table that was only found through a folder or
-    a glob is presumably one part of a data set.
-    """
-    may_be_manifest = path.endswith(TABLE_SUFFIXES) and is_explicitly_named
-    return path.endswith(REFERRING_SUFFIXES) or may_be_manifest
 
 
 def _file_input(name: str, group: Listing | None, avoid_hashing: bool) -> FileInput:
@@ -239,11 +228,7 @@ class FileRules:
         The result maps each absolute path to the name that the function used for it. The paths in
         ``without`` are left out.
         """
-        names = self._text_files_read_by_python() | self._text_files_read_natively()
-        return {path: name for path, name in names.items() if path not in without}
-
-    def _text_files_read_by_python(self) -> dict[str, str]:
-        """Return the names of the data files that Python has read, by path, if we may open them."""
+        # The data files that Python has read, if we may open them.
         names = {}
         for path, read in self.changes.read.items():
             is_input = path in self.files or path in self._files_in_key
@@ -253,31 +238,22 @@ class FileRules:
             is_download = is_librarys_own and _is_download(path)  # such as a vocabulary
             if is_input and not (may_be_locked or is_download or files.is_code(path)):
                 names[path] = read.name
-        return names
 
-    def _text_files_read_natively(self) -> dict[str, str]:
-        """Return the input files that Python did not open, and that may refer to further files.
-
-        For example, GDAL reads a ``.vrt`` file natively, and then the images that it lists. The
-        result maps each absolute path to the name that the function used for it.
-        """
+        # The inputs that Python did not open. For example, GDAL reads a ``.vrt`` file natively, and
+        # then the images that it lists.
         explicitly_named = {*self._files_in_key, *map(self._path_of, self.named)}
-        return {
-            path: name
-            for path, name in self._input_file_names().items()
-            if _may_refer_to_files(path, is_explicitly_named=path in explicitly_named)
-            and self._is_unopened_file(path)
-        }
-
-    def _input_file_names(self) -> dict[str, str]:
-        """Return the names of the files whose contents are in the key or are inputs, by path."""
         inputs = {
             path: file.name for path, file in self.files.items() if file.kind in _CONTENT_KINDS
         }
-        return self._files_in_key | inputs
+        for path, name in (self._files_in_key | inputs).items():
+            # A table such as ``manifest.csv`` may list files. But a table that was only found
+            # through a folder or a glob is presumably one part of a data set.
+            may_be_manifest = path.endswith(TABLE_SUFFIXES) and path in explicitly_named
+            may_refer_to_files = path.endswith(REFERRING_SUFFIXES) or may_be_manifest
+            if may_refer_to_files and path not in self.changes.read and os_path.isfile(path):
+                names[path] = name
 
-    def _is_unopened_file(self, path: str) -> bool:
-        return path not in self.changes.read and os_path.isfile(path)
+        return {path: name for path, name in names.items() if path not in without}
 
     def add_indirectly_named(self, words: Sequence[str], *, are_all_read: bool = False) -> None:
         """Make the result depend on the files, folders and globs that another input file names.
@@ -294,9 +270,15 @@ class FileRules:
 
         file_names = []
         for word in words:
+            # Treat a word with a ``*`` as a glob, if it matches a plausible input.
             if "*" in word:
-                self._add_glob_from_file(word)
+                listing = Listing.from_glob(word, start="")
+                if self._is_software(self._watch.absolute(word)):
+                    continue
+                if listing.has_matches() and is_specific_path(next(listing.iter_paths())):
+                    self._add_glob([listing])
                 continue
+
             if not self._may_be_unseen_input(word):
                 continue
             if not are_all_read and is_passed_over(word):
@@ -327,14 +309,6 @@ class FileRules:
 
         return is_passed_over
 
-    def _add_glob_from_file(self, word: str) -> None:
-        """Treat a word with a ``*`` in an input file as a glob, if it matches a plausible input."""
-        listing = Listing.from_glob(word, start="")
-        if self._is_software(self._watch.absolute(word)):
-            return
-        if listing.has_matches() and is_specific_path(next(listing.iter_paths())):
-            self._add_glob([listing])
-
     def _may_be_unseen_input(self, name: str) -> bool:
         """Return whether a path holds data that the run may have read without Python reporting it.
 
@@ -346,20 +320,16 @@ class FileRules:
         path = self._path_of(name)
         if not self._may_be_input(path):
             return False
-        if self._is_software(path) or self._is_spelled_as_system_path(name):
+
+        # Text often mentions a system path such as ``/usr/share``. Test the name without resolving
+        # links, too, since ``/dev/stdout`` may point to an ordinary log file.
+        if self._is_software(path) or files.is_system_path(f"{self._watch.absolute(name)}/"):
             return False
-        return not self._choices.is_opened(name) and not self._was_written(path)
 
-    def _is_spelled_as_system_path(self, name: str) -> bool:
-        """Return whether a name is a system path such as ``/usr/share``, as text often mentions.
-
-        Links are not resolved, since ``/dev/stdout`` may point to an ordinary log file.
-        """
-        return files.is_system_path(f"{self._watch.absolute(name)}/")
-
-    def _was_written(self, path: str) -> bool:
-        """Return whether the run has written this file, or has written into this directory."""
-        return path in self.changes.modified_directories or self.changes.is_output(path)
+        if self._choices.is_opened(name):
+            return False
+        was_written = path in self.changes.modified_directories or self.changes.is_output(path)
+        return not was_written
 
     @cached_property
     def _choices(self) -> FileChoices:
@@ -377,23 +347,18 @@ class FileRules:
     # --- rule 1: what the run opens or looks for ------------------------------------------------
 
     def _add_opened_file(self, path: str, read: FileRead) -> None:
-        if self._may_be_absent_elsewhere(path, read):
-            file = FileInput(read.name, other_valid_states=(ABSENT,))
-        else:
-            file = FileInput(read.name)
+        # If a library has read the file on its own, such as a downloaded model, the result is also
+        # valid on a machine that lacks the file.
+        is_required = (
+            self._is_requested_by_user(read.name, read.caller)
+            or self._is_in_project(path)
+            or self._is_settings_file(read.name)
+        )
+        file = FileInput(read.name, other_valid_states=() if is_required else (ABSENT,))
 
         self.files[path] = file
         if read.is_database:
             self._add_companions(file)  # such as its write-ahead log
-
-    def _may_be_absent_elsewhere(self, path: str, read: FileRead) -> bool:
-        """Return whether the result is also valid on a machine that lacks this file.
-
-        That holds for a file that a library has read on its own, such as a downloaded model.
-        """
-        if self._is_requested_by_user(read.name, read.caller):
-            return False
-        return not self._is_in_project(path) and not self._is_settings_file(read.name)
 
     def _is_input_data(self, path: str, read: FileRead) -> bool:
         """Return whether a file that the function opened is an input of its result.
@@ -402,23 +367,20 @@ class FileRules:
         """
         if read.status is None or not stat.S_ISREG(read.status.st_mode):
             return False
-        if self.changes.is_in_new_directory(path) or self._was_temporary(path, read.status):
+        if self.changes.is_in_new_directory(path):
+            return False
+
+        # A file that was written during the run, as by native code, and is now gone was temporary.
+        # File times can lag behind the system clock by up to one timer tick, so allow for that.
+        run_start_ns = self._watch.began_ns - TICK_NS
+        was_written_during_run = read.status.st_ctime_ns > run_start_ns
+        if was_written_during_run and not os_path.exists(path):
             return False
 
         if read.caller is Caller.USER or self._strings.mentions_file(read.name):
             return True
-        return self._is_data_read_by_library(path, read)
 
-    def _was_temporary(self, path: str, status: stat_result) -> bool:
-        """Return whether a file was written during the run, as by native code, and is now gone."""
-        # File times can lag behind the system clock by up to one timer tick, so allow for that.
-        run_start_ns = self._watch.began_ns - TICK_NS
-        was_written_during_run = status.st_ctime_ns > run_start_ns
-        return was_written_during_run and not os_path.exists(path)
-
-    def _is_data_read_by_library(self, path: str, read: FileRead) -> bool:
-        """Return whether a file that a library opened holds data, and not its state or software."""
-        # If a library both reads and changes a file, it keeps its own state there.
+        # A library has opened it. If it both reads and changes a file, it keeps its state there.
         if path in self._watch.rewritten:
             return False
         if read.is_database and self.changes.has_changed(path):  # We cannot see SQLite write.
@@ -464,8 +426,20 @@ class FileRules:
         tests_existence = not files.EXISTENCE_TESTS.isdisjoint(self._strings.identifiers)
         if tests_existence or self._catches_read_errors:
             names += filter(self._strings.is_named_in_code, self._missing_named_files.values())
-        if self._catches_read_errors:
-            names += self._arguments_that_may_have_failed()
+        if not self._catches_read_errors:
+            return names
+
+        # The function may have failed to read a file in its arguments. But if an argument names an
+        # existing file, the missing ones mostly are outputs of later steps.
+        has_existing_argument = any(not self._strings.is_named_in_code(name) for name in self.named)
+        if not has_existing_argument:
+            names += self._missing_named_files.values()
+
+        # The files in a list are all inputs, even if only some of them exist.
+        lists = [value for value in self._strings.arguments.values() if type(value) is list]
+        for text in strings_in(lists):
+            if not is_remote(text) and has_common_suffix(text):
+                names.append(text)
         return names
 
     def _is_relevant_library_lookup(self, name: str) -> bool:
@@ -478,35 +452,18 @@ class FileRules:
         is_mentioned_by_user = self._watch.absolute(name) in self._missing_named_files
         if is_mentioned_by_user or self._is_settings_file(name):
             return True
-        if self._may_be_private_text(name):
+
+        # The name may really be text, such as a prompt. That must not be stored, since every reader
+        # of the cache can see the names of a result's inputs. A name is safe if it is in the code,
+        # or has a suffix such as ".json".
+        base_name = os_path.basename(name)
+        if not (self._strings.is_named_in_code(name) or has_common_suffix(base_name)):
             return False
 
         # Libraries search for settings in the working directory and in all directories above it.
         directory = os_path.dirname(self._path_of(name))
         is_at_or_above_working_directory = f"{self._watch.directory}/".startswith(f"{directory}/")
         return is_at_or_above_working_directory or self._is_user_data(name)
-
-    def _may_be_private_text(self, name: str) -> bool:
-        """Return whether a missing file's name may really be text, such as a prompt.
-
-        Such text must not be stored, since every reader of the cache can see the names of a
-        result's inputs. A name is safe if it is in the code, or has a suffix such as ".json".
-        """
-        base_name = os_path.basename(name)
-        return not (self._strings.is_named_in_code(name) or has_common_suffix(base_name))
-
-    def _arguments_that_may_have_failed(self) -> Iterator[str]:
-        """Yield the file names in the arguments that the function may have failed to read."""
-        # If an argument names an existing file, the missing ones mostly are outputs of later steps.
-        has_existing_argument = any(not self._strings.is_named_in_code(name) for name in self.named)
-        if not has_existing_argument:
-            yield from self._missing_named_files.values()
-
-        # The files in a list are all inputs, even if only some of them exist.
-        lists = [value for value in self._strings.arguments.values() if type(value) is list]
-        for text in strings_in(lists):
-            if not is_remote(text) and has_common_suffix(text):
-                yield text
 
     @cached_property
     def _missing_named_files(self) -> dict[str, str]:
@@ -550,7 +507,12 @@ class FileRules:
         # Globs like ``"*.csv"``, and f-strings like ``f"{n}.csv"``. If the user's code has expanded
         # a glob itself, the rule for listings adds the matches.
         for pattern, listings in self._strings.find_globs(command_words):
-            if not self._was_expanded_by_user(pattern):
+            was_expanded_by_user = any(
+                f"{listing.directory}/{listing.pattern}".endswith(pattern)
+                for listing, result in self._seen_listings.items()
+                if result.caller is Caller.USER
+            )
+            if not was_expanded_by_user:
                 self._add_glob(listings)
         for listings in self._strings.find_templates():
             self._add_files_of_fstring(listings)
@@ -579,13 +541,6 @@ class FileRules:
             for value in (*self._strings.argument_values, *self._strings.variable_values):
                 if type(value) not in _TYPES_WITHOUT_MEMBERS:
                     self._add_files_in_value(value)
-
-    def _was_expanded_by_user(self, pattern: str) -> bool:
-        return any(
-            f"{listing.directory}/{listing.pattern}".endswith(pattern)
-            for listing, result in self._seen_listings.items()
-            if result.caller is Caller.USER
-        )
 
     def _add_passed_paths(self) -> None:
         """Make the result depend on the paths that the function may have passed to native code.
@@ -742,7 +697,10 @@ class FileRules:
         # Code that catches errors such as FileNotFoundError may have tried a file that does not
         # exist yet. Creating that file must then cause a miss.
         if self._catches_read_errors:
-            self._add_check_for_new_matches(fstring_glob, has_matches=bool(matching_files))
+            # Without matches or a common suffix, it is probably just a message with a period.
+            fixed_text = fstring_glob.pattern.replace("*", "")
+            if matching_files or has_common_suffix(fixed_text):
+                self.listings.setdefault(fstring_glob, fstring_glob.names())
         self._add_matches(fstring_glob, matching_files)
 
     def _add_matches(self, fstring_glob: Listing, names: Sequence[str]) -> None:
@@ -752,38 +710,25 @@ class FileRules:
     def _outputs_among(self, names: Iterable[str]) -> list[str]:
         return [name for name in names if self.changes.is_output(self._path_of(name))]
 
-    def _add_check_for_new_matches(self, fstring_glob: Listing, *, has_matches: bool) -> None:
-        """Make a new match of an f-string cause a miss, since the run may have missed that file."""
-        # Without matches or a common suffix, it is probably just a message that contains a period.
-        is_file_name = has_matches or has_common_suffix(fstring_glob.pattern.replace("*", ""))
-        if is_file_name:
-            self.listings.setdefault(fstring_glob, fstring_glob.names())
-
     def _add_nested_matches(self, fstring_glob: Listing) -> None:
         """Make the result depend on the files that an f-string may name in subdirectories.
 
         For example, ``DATA / f"{name}.csv"`` refers to a nested file if ``name`` is "2024/sales".
         """
-        if not self._may_name_unseen_nested_files(fstring_glob):
-            return
-
-        directory, file_type = fstring_glob
-        folder = Folder(directory, is_excluded=self._watch.exclusions.excludes_path)
-        if not folder.is_too_large:
-            self._add_files_of_type(folder, fstring_glob)
-        elif file_type in folder.file_types():
-            self.too_large.add(directory)  # The user will be told that it cannot be checked.
-
-    def _may_name_unseen_nested_files(self, fstring_glob: Listing) -> bool:
-        """Return whether an f-string may stand for any file of one type below a data folder."""
         directory, pattern = fstring_glob
         matches_whole_type = pattern == file_type_of(pattern)  # ``*.csv``, but not ``run_*.csv``
         if not matches_whole_type or not is_specific_path(directory):
-            return False
+            return
 
         # If the function has opened ``2024/sales.csv``, it does not depend on the other CSV files.
-        chosen_files_by_type = self._choices.chosen_in(self._path_of(directory))
-        return pattern not in chosen_files_by_type
+        if pattern in self._choices.chosen_in(self._path_of(directory)):
+            return
+
+        folder = Folder(directory, is_excluded=self._watch.exclusions.excludes_path)
+        if not folder.is_too_large:
+            self._add_files_of_type(folder, fstring_glob)
+        elif pattern in folder.file_types():
+            self.too_large.add(directory)  # The user will be told that it cannot be checked.
 
     def _add_folder(self, name: str) -> None:
         """Make the result depend on the files below a folder that the function may have read."""
@@ -796,76 +741,42 @@ class FileRules:
         folder = Folder(name, is_excluded=self._watch.exclusions.excludes_path)
         if folder.is_too_large:
             self.too_large.add(name)
-        else:
-            self._add_possibly_read_types(name, folder)
+            return
 
-    def _add_possibly_read_types(self, name: str, folder: Folder) -> None:
-        """Add a folder's files, except for the types of which the function picked certain files.
-
-        If it has read ``photos/7.jpg``, the other JPEG files are left out.
-        """
-        path = self._path_of(name)
+        # If the function has picked ``photos/7.jpg``, the other JPEG files are left out. But one
+        # that only writes ``total.csv`` may have computed it from the other CSV files there.
         chosen_by_type = self._choices.chosen_in(path)  # such as {"*.jpg": ["photos/7.jpg"]}
-
-        self._add_siblings_of_outputs(name, folder, chosen_by_type)
-        self._add_folder_contents(name, folder, skipped_types=chosen_by_type.keys())
-        self._add_removed_files(path, chosen_types=chosen_by_type.keys())
-
-    def _add_siblings_of_outputs(
-        self, name: str, folder: Folder, chosen_by_type: Mapping[str, list[str]]
-    ) -> None:
-        """Add a folder's files of each type that the function has used only for its outputs.
-
-        A function that writes ``total.csv`` may have computed it from the other CSV files there.
-        """
         for file_type, chosen in chosen_by_type.items():
             are_all_outputs = all(self.changes.is_output(self._path_of(file)) for file in chosen)
             if are_all_outputs:
                 self._add_all_but_outputs(folder, Listing(name, file_type), outputs=chosen)
 
-    def _add_folder_contents(
-        self, name: str, folder: Folder, skipped_types: Collection[str]
-    ) -> None:
-        """Make the result depend on a folder's files, and on whether new ones appear.
-
-        Args:
-            name: The folder's path, as the run spelled it.
-            folder: Its contents.
-            skipped_types: File types such as ``*.jpg``, of which the run used only certain files.
-        """
+        # The files of the other types.
         is_argument = self._strings.is_argument(name) or name in self._watch.command_words
-
-        file_types = folder.file_types().difference(skipped_types)
+        file_types = folder.file_types().difference(chosen_by_type.keys())
         if not is_argument:
             file_types -= SOURCE_TYPES  # Source code is data only in a folder that was passed in.
-        input_only_types = self._add_files_of_types(name, folder, file_types)
 
-        are_all_files_inputs = not skipped_types and len(input_only_types) == len(file_types)
+        input_only_types = []
+        for file_type in sorted(file_types):
+            are_all_inputs = self._add_files_of_type(folder, Listing(name, file_type))
+            if are_all_inputs:
+                input_only_types.append(file_type)
+
+        # A new file causes a miss only if its type holds nothing but inputs. Otherwise each call's
+        # output would outdate the results of the other calls.
+        are_all_files_inputs = not chosen_by_type and len(input_only_types) == len(file_types)
         if is_argument and are_all_files_inputs:
             # The function may read any file there, even of a type that the folder lacks so far.
             self._add_check_for_new_files(name, ALL_FILE_TYPES)
         elif input_only_types:
             self._add_check_for_new_files(name, input_only_types)
 
-    def _add_files_of_types(self, name: str, folder: Folder, file_types: set[str]) -> list[str]:
-        """Add a folder's files of these types, and return the types that hold only inputs.
-
-        Only a new file of a returned type should cause a miss. Otherwise each call's output would
-        outdate the results of the other calls.
-        """
-        input_only_types = []
-        for file_type in sorted(file_types):
-            are_all_inputs = self._add_files_of_type(folder, Listing(name, file_type))
-            if are_all_inputs:
-                input_only_types.append(file_type)
-        return input_only_types
-
-    def _add_removed_files(self, folder_path: str, chosen_types: Collection[str]) -> None:
-        """Add the files that vanished from a folder during the run, which may have read them."""
-        for path in self.changes.added_or_removed:
-            is_in_folder = path.startswith(f"{folder_path}/")
-            if is_in_folder and not os_path.exists(path) and file_type_of(path) not in chosen_types:
-                self._add_existence_check(FileInput(path))
+        # The run may also have read the files that vanished from the folder meanwhile.
+        for changed in self.changes.added_or_removed:
+            has_vanished = changed.startswith(f"{path}/") and not os_path.exists(changed)
+            if has_vanished and file_type_of(changed) not in chosen_by_type:
+                self._add_existence_check(FileInput(changed))
 
     def _add_files_of_type(self, folder: Folder, group: Listing) -> bool:
         """Add a folder's files of one type, without the files that other calls have written there.

@@ -276,35 +276,27 @@ class CallStrings:
         If so, the function cannot have written the file. In case of doubt, the answer is False.
         """
         name = _base_name(path)
-        mentions = self._literals_and_variables_holding(name)
-        queries = self._queries_containing(name)
-        if not mentions and not queries:
-            return False  # The name is not in the code at all.
-        if self._may_come_from_fstring(path):
-            return False  # We cannot tell what the code does with the f-string's result.
 
-        if not all(is_only_read_in_query(query, name) for query in queries):
-            return False
-        return all(self._is_only_passed_to_readers.get(mention) for mention in mentions)
-
-    def _queries_containing(self, name: str) -> list[str]:
-        """Return the code's strings that have a file's name inside, like ``FROM 'a.csv'``."""
-        return [text for text in self.code_strings if name in text and _base_name(text) != name]
-
-    def _may_come_from_fstring(self, path: str) -> bool:
-        """Return whether a file's name matches an f-string in the code, like ``f"plot_{n}.png"``.
-
-        One that fixes only the suffix, like ``f"{n}.png"``, does not count.
-        """
-        return self.guess_output_pattern(path) != file_type_of(path)
-
-    def _literals_and_variables_holding(self, name: str) -> list[Mention]:
-        """Return the string literals, variables and parameters that end in a file's base name."""
+        # The string literals, variables and parameters that end in the name.
         mentions = [Mention(text, is_literal=True) for text in self._literals_by_base_name[name]]
         for variable, text, _is_path in (*self.variable_strings, *self._strings_in_arguments):
             if _base_name(text) == name:
                 mentions.append(Mention(variable or "", is_literal=False))
-        return mentions
+
+        # The strings that have the name inside, like ``FROM 'a.csv'``.
+        queries = [text for text in self.code_strings if name in text and _base_name(text) != name]
+        if not mentions and not queries:
+            return False  # The name is not in the code at all.
+
+        # We cannot tell what the code does with the result of an f-string like ``f"plot_{n}.png"``.
+        # One that fixes only the suffix, like ``f"{n}.png"``, does not count.
+        may_come_from_fstring = self.guess_output_pattern(path) != file_type_of(path)
+        if may_come_from_fstring:
+            return False
+
+        if not all(is_only_read_in_query(query, name) for query in queries):
+            return False
+        return all(self._is_only_passed_to_readers.get(mention) for mention in mentions)
 
     @cached_property
     def _is_only_passed_to_readers(self) -> dict[Mention, bool]:
@@ -426,7 +418,8 @@ class CallStrings:
         found: list[str] = []
         for name in self._rank_directory_names(self.code_strings)[:max_names]:
             # If ``./data`` exists, the code probably means that, rather than ``~/data``.
-            if not _exists_in_any([*known_directories, *found], name):
+            directories = [*known_directories, *found]
+            if not any(os_path.exists(os_path.join(directory, name)) for directory in directories):
                 found += filter(os_path.isdir, self._paths_in_home_and_parents(name))
         return found
 
@@ -482,20 +475,14 @@ class CallStrings:
         if self.uses_home_directory:
             directories.append(os_path.expanduser("~"))
         if not _PARENT_FUNCTIONS.isdisjoint(self.identifiers):  # as in ``path.parent``
-            directories += self._parents_of_known_paths()
+            known_paths = self.paths[:MAX_DIRECTORIES]
+            if not ABSOLUTE_PATH_FUNCTIONS.isdisjoint(self.identifiers):  # as in ``Path.cwd()``
+                known_paths.append(os_path.abspath(""))
+
+            for path in known_paths:
+                parents_below_root = PurePath(path).parents[:-1]
+                directories += [slashed(parent) for parent in parents_below_root[:MAX_LEVELS]]
         return _without_duplicates(directories)
-
-    def _parents_of_known_paths(self) -> list[str]:
-        """Return the nearest few directories above each path that the code has, except ``/``."""
-        known_paths = self.paths[:MAX_DIRECTORIES]
-        if not ABSOLUTE_PATH_FUNCTIONS.isdisjoint(self.identifiers):  # as in ``Path.cwd()``
-            known_paths.append(os_path.abspath(""))
-
-        directories = []
-        for path in known_paths:
-            parents_below_root = PurePath(path).parents[:-1]
-            directories += [slashed(parent) for parent in parents_below_root[:MAX_LEVELS]]
-        return directories
 
     def _candidate_paths(self, name: str) -> list[str]:
         return [
@@ -811,10 +798,6 @@ def _fixed_directory_of(template: str) -> str | None:
     if not variable_parts or not os_path.isabs(fixed_part):
         return None
     return os_path.dirname(fixed_part)
-
-
-def _exists_in_any(directories: Iterable[str], name: str) -> bool:
-    return any(os_path.exists(os_path.join(directory, name)) for directory in directories)
 
 
 def _base_name(path: str) -> str:

@@ -33,20 +33,16 @@ def named_outputs(names: Iterable[str], is_written: Callable[[str], bool]) -> li
     mentioned = dict.fromkeys(map(_strip_wildcards, names))
     existing = [path for path in mentioned if os_path.exists(path) and is_specific_path(path)]
 
-    candidates = dict.fromkeys([*existing, *_paths_below(existing)])
-    return [path for path in candidates if is_written(path)]
-
-
-def _paths_below(paths: Iterable[str]) -> list[str]:
-    """Return everything below the data folders among these paths, or raise if that is too much."""
-    directories = [path for path in paths if os_path.isdir(path) and not _is_software(path)]
+    directories = [path for path in existing if os_path.isdir(path) and not _is_software(path)]
     nested = list(islice(_walk_directories(directories), MAX_ENTRIES + 1))
     if len(nested) > MAX_ENTRIES:
         raise SerializationError(
             f"it names folders such as {directories[0]}, which have more than {MAX_ENTRIES:,} "
             "files, too many to check"
         )
-    return nested
+
+    candidates = dict.fromkeys([*existing, *nested])
+    return [path for path in candidates if is_written(path)]
 
 
 def _is_software(directory: str) -> bool:

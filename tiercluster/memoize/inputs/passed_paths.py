@@ -61,27 +61,19 @@ class PassedPaths:
             return False
         if self._was_never_a_string(folder):
             return True
-        if self._may_be_passed_as_plain_string(folder):
+
+        # With ``DATA = "data"``, we would not see ``read_parquet(DATA)``. So the code must use the
+        # string only as in ``os.path.join(DATA, name)``.
+        if self._may_read_natively and not self._strings.is_only_joined(folder):
             return False
 
         # If the run used no file in the folder, we do not know why the code mentions the folder.
-        return self._has_used_path_in(folder)
+        prefix = f"{self._watch.absolute(folder)}/"
+        return any(path.startswith(prefix) for path in self._used_paths)
 
     def _was_converted_to_string(self, folder: str) -> bool:
         """Return whether the run has turned a folder's own path into text, as by ``str(DATA)``."""
         return self._watch.absolute(folder) in self._spelling_by_passed_path
-
-    def _may_be_passed_as_plain_string(self, folder: str) -> bool:
-        """Return whether native code may have got a folder that was a string all along.
-
-        With ``DATA = "data"``, we would not see ``read_parquet(DATA)``. So the code must use the
-        string only as in ``os.path.join(DATA, name)``.
-        """
-        return self._may_read_natively and not self._strings.is_only_joined(folder)
-
-    def _has_used_path_in(self, folder: str) -> bool:
-        prefix = f"{self._watch.absolute(folder)}/"
-        return any(path.startswith(prefix) for path in self._used_paths)
 
     def _was_never_a_string(self, folder: str) -> bool:
         """Return whether the cached function had a folder only as a `Path`, and never as a `str`.
@@ -99,10 +91,8 @@ class PassedPaths:
             return True  # The name occurs only in `Path` objects.
         if any("/" in text for text in strings_with_name):
             return False  # The call has a string such as "data/events".
-        return self._was_parent_never_a_string(folder)  # Else "events" could be appended to it.
 
-    def _was_parent_never_a_string(self, folder: str) -> bool:
-        """Return whether the call names a folder's parent, and has had that only as a `Path`."""
+        # "events" could be appended to the parent, unless the call has that only as a `Path`.
         parent = os_path.dirname(folder)
         is_parent_known = parent in self._strings.named_directories and is_specific_path(parent)
         return is_parent_known and self._was_never_a_string(parent)
@@ -140,33 +130,23 @@ class PassedPaths:
 
         We learn of a path when it is turned into a string in this process, as by ``str(path)``.
         """
-        if self._uses_other_processes():
+        has_started_program = bool(self._watch.command_words)
+        if self._watch.has_workers or has_started_program:
+            return False
+        if not REMOTE_EXECUTORS.isdisjoint(self._strings.packages):
             return False
         if not self._watch.has_all_stringified_paths:  # There were too many to record.
             return False
-        if self._may_shorten_paths() and self._may_read_natively:
+
+        # The code may make a path unseen, as in ``dirname("data/a.csv")``.
+        may_shorten_paths = not _PATH_SHORTENERS.isdisjoint(self._strings.identifiers)
+        if may_shorten_paths and self._may_read_natively:
             return False
-        return not self._has_too_many_missing_paths()
 
-    def _may_shorten_paths(self) -> bool:
-        """Return whether the code may make a path unseen, as in ``dirname("data/a.csv")``."""
-        return not _PATH_SHORTENERS.isdisjoint(self._strings.identifiers)
-
-    def _has_too_many_missing_paths(self) -> bool:
-        """Return whether too many passed paths are missing to look for the files behind each.
-
-        If a passed path such as "model" does not exist, the library may have opened "model.bin".
-        Finding that file takes a directory listing.
-        """
+        # If a passed path such as "model" does not exist, the library may have opened "model.bin".
+        # Finding that file takes a directory listing, so there must not be too many such paths.
         missing = [name for name in self.in_named_folders if not os_path.exists(name)]
-        return len(missing) > MAX_MISSING_PATHS
-
-    def _uses_other_processes(self) -> bool:
-        """Return whether the run has workers, has started a program, or uses a remote executor."""
-        has_started_program = bool(self._watch.command_words)
-        if self._watch.has_workers or has_started_program:
-            return True
-        return not REMOTE_EXECUTORS.isdisjoint(self._strings.packages)
+        return len(missing) <= MAX_MISSING_PATHS
 
     @cached_property
     def _may_read_natively(self) -> bool:
@@ -184,7 +164,14 @@ class PassedPaths:
         caller_by_spelling = dict(self._watch.stringified_paths)
         own_spellings = list(caller_by_spelling)
         if caller_by_spelling and not self._may_read_natively:
-            own_spellings = self._select_given_to_library_or_returned(caller_by_spelling)
+            # The function's own code uses no native reader. So a path can reach one only if a
+            # library has converted it, or if the result contains it.
+            returned = {os_path.normpath(text) for text in strings_in(self._result)}
+            own_spellings = [
+                spelling
+                for spelling, caller in caller_by_spelling.items()
+                if caller is Caller.LIBRARY or spelling in returned
+            ]
 
         # Any other thread may have been working for the function, so include its paths too.
         other_threads_spellings = list(self._watch.stringified_paths_of_other_threads)
@@ -192,21 +179,6 @@ class PassedPaths:
             self._watch.absolute(spelling): spelling
             for spelling in (*other_threads_spellings, *own_spellings)
         }
-
-    def _select_given_to_library_or_returned(
-        self, caller_by_spelling: dict[str, Caller]
-    ) -> list[str]:
-        """Select the paths that a library has converted to strings, or that the result contains.
-
-        If the function's own code uses no native reader, these are the only paths that could still
-        reach one.
-        """
-        returned = {os_path.normpath(text) for text in strings_in(self._result)}
-        return [
-            spelling
-            for spelling, caller in caller_by_spelling.items()
-            if caller is Caller.LIBRARY or spelling in returned
-        ]
 
     @cached_property
     def _used_paths(self) -> set[str]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from functools import cached_property
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.hashing.secrets import is_secret
@@ -63,21 +63,18 @@ class SecretFilter:
     @cached_property
     def _known_secrets(self) -> set[str]:
         """The values of the arguments and environment variables with names such as ``api_key``."""
+        named_values = [*self._strings.arguments.items(), *os.environ.items()]
+        for argument in self._strings.arguments.values():
+            if type(argument) is dict:  # such as a dict of settings
+                named_values += islice(argument.items(), MAX_SEARCHED)
+
         secrets = set()
-        for name, value in self._named_values():
+        for name, value in named_values:
             text = text_of(value)
             if is_secret(text_of(name), text) and not is_clearly_path(text):
                 # This is the form in which the secret would appear as a part of a path.
                 secrets.add(os_path.normpath(text).lstrip("/"))
         return secrets
-
-    def _named_values(self) -> list[tuple[Any, Any]]:
-        """Return the arguments, the environment variables, and the items of dict arguments."""
-        named_values = [*self._strings.arguments.items(), *os.environ.items()]
-        for argument in self._strings.arguments.values():
-            if type(argument) is dict:  # such as a dict of settings
-                named_values += islice(argument.items(), MAX_SEARCHED)
-        return named_values
 
 
 def _contains_secret(text: str, secret: str) -> bool:

@@ -92,7 +92,7 @@ def _occurrences_in(code: CodeType) -> Iterator[_Occurrence]:
         mention = _mention_loaded_by(instruction)
         if type(instruction.argument) is CodeType:  # a nested function
             yield from _occurrences_in(instruction.argument)
-        elif mention is not None and _is_name_of_reader(mention):
+        elif mention is not None and not mention.is_literal and READER().fullmatch(mention.text):
             is_in_reader_call = True
         elif mention is not None:
             yield _Occurrence(
@@ -100,7 +100,7 @@ def _occurrences_in(code: CodeType) -> Iterator[_Occurrence]:
                 is_passed_to_reader=is_in_reader_call,
                 assigned_to=_variable_assigned_by(following),
             )
-        elif _ends_arguments(instruction):
+        elif instruction.name.startswith("CALL") or instruction.name in STATEMENT_ENDS:
             is_in_reader_call = False
 
 
@@ -111,14 +111,6 @@ def _mention_loaded_by(instruction: Instruction) -> Mention | None:
     if instruction.name == "LOAD_CONST" and type(instruction.argument) is str:
         return Mention(instruction.argument, is_literal=True)
     return None
-
-
-def _is_name_of_reader(mention: Mention) -> bool:
-    return not mention.is_literal and bool(READER().fullmatch(mention.text))
-
-
-def _ends_arguments(instruction: Instruction) -> bool:
-    return instruction.name.startswith("CALL") or instruction.name in STATEMENT_ENDS
 
 
 def _variable_assigned_by(instruction: Instruction) -> Mention | None:

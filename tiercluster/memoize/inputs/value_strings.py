@@ -108,14 +108,7 @@ def variable_strings_in(name: str | None, value: Any) -> set[VariableString]:
     if type(value) is int:  # A number may be a part of a file's name.
         return {VariableString(None, text) for text in strings_in(value)}
 
-    named_strings = _named_strings_in(name, value)
-    named_texts = {(string.text, string.is_path) for string in named_strings}
-    nested_texts = set(_texts_in(value)) - named_texts
-    return named_strings | {VariableString(None, text, is_path) for text, is_path in nested_texts}
-
-
-def _named_strings_in(name: str | None, value: Any) -> set[VariableString]:
-    """Return the strings that have a name: a variable's own value, or a record's attributes."""
+    # The variable's own value has a name, and so do the attributes of a record.
     values_by_name = {name: value}
     if has_instance_dict(type(value)) and _is_record_class(type(value)):
         values_by_name.update(islice(attributes(value).items(), MAX_SEARCHED))
@@ -125,7 +118,10 @@ def _named_strings_in(name: str | None, value: Any) -> set[VariableString]:
         text = text_of(item)
         if text:
             named_strings.add(VariableString(item_name or None, text, _is_standard_path(item)))
-    return named_strings
+
+    named_texts = {(string.text, string.is_path) for string in named_strings}
+    nested_texts = set(_texts_in(value)) - named_texts
+    return named_strings | {VariableString(None, text, is_path) for text, is_path in nested_texts}
 
 
 def plain_strings_in(value: Any) -> list[str]:
