@@ -90,9 +90,16 @@ class DependsOn:
         """Add a dependency that is written as ``env:NAME``, ``package:NAME``, a URL or a path."""
         match text.partition(":"):
             case "env", ":", name:
-                self._add_environment_variable(name)
+                symbol = Symbol(SymbolKind.ENVIRONMENT_VARIABLE, name)
+                self._getters.append(_ValueGetter(symbol, partial(os.getenv, name)))
             case "package", ":", name:
-                self._add_installed_package(name)
+                version = distribution_version(name)
+                if not version:
+                    entry = f"package:{name}"
+                    raise ValueError(
+                        f"depends_on= lists {entry!r}, but {name!r} is not an installed package"
+                    )
+                self._add_package_version(name, version)
             case "http" | "https", ":", _:
                 self._urls.append(text)
             case scheme, ":", rest if rest.startswith("//"):
@@ -102,20 +109,6 @@ class DependsOn:
                 )
             case _:
                 self._paths.append(os_path.expanduser(text))
-
-    def _add_environment_variable(self, name: str) -> None:
-        symbol = Symbol(SymbolKind.ENVIRONMENT_VARIABLE, name)
-        self._getters.append(_ValueGetter(symbol, partial(os.getenv, name)))
-
-    def _add_installed_package(self, name: str) -> None:
-        """Depend on the version of a package. Raise ValueError if it is not installed."""
-        version = distribution_version(name)
-        if not version:
-            entry = f"package:{name}"
-            raise ValueError(
-                f"depends_on= lists {entry!r}, but {name!r} is not an installed package"
-            )
-        self._add_package_version(name, version)
 
     def _add_class_or_module(self, definition: type | ModuleType) -> None:
         """Depend on the code of a class or module, or on the version of its library."""
@@ -148,12 +141,15 @@ class DependsOn:
         """
         name = getattr(function, "__name__", type(function).__name__)
         is_lambda = name == "<lambda>"
-        parameters = _named_parameters(function)
+        all_parameters = signature_of(function, follow_wrapped=True).parameters.values()
+        parameters = [each for each in all_parameters if each.kind not in VARIADIC]
 
-        missing = _missing_arguments(parameters, available=cached_parameters)
+        required = [each.name for each in parameters if each.default is each.empty]
+        missing = [each for each in required if each not in cached_parameters]
         if not missing:
             passed = [each.name for each in parameters if each.name in cached_parameters]
-            self._add_function_result(function, name, passed)
+            symbol = Symbol(SymbolKind.FUNCTION_RESULT, f"{name}()")
+            self._getters.append(_ValueGetter(symbol, function, passed))
         elif is_lambda:  # A lambda is written only to be called, so this must be a mistake.
             raise ValueError(
                 f"a lambda in depends_on= takes {missing[0]!r}, which is not an argument of "
@@ -165,13 +161,6 @@ class DependsOn:
         # code too.
         if parameters and not is_lambda:
             self.code.append(function)
-
-    def _add_function_result(
-        self, function: Callable[..., Any], name: str, parameters: Sequence[str]
-    ) -> None:
-        """Depend on what a function returns when it gets the arguments named in ``parameters``."""
-        symbol = Symbol(SymbolKind.FUNCTION_RESULT, f"{name}()")
-        self._getters.append(_ValueGetter(symbol, function, parameters))
 
     def values(self, arguments: Mapping[str, Any] | None) -> Iterator[tuple[Symbol, Any]]:
         """Yield the symbol and current value of each environment variable, package and function.
@@ -206,20 +195,6 @@ class DependsOn:
         for url in self._urls:
             symbol = Symbol(SymbolKind.URL, _URL_SECRETS.sub("", url))
             yield symbol, _fetch_version(url, label=symbol)
-
-
-def _named_parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
-    """Return a function's parameters, apart from ``*args`` and ``**kwargs``."""
-    parameters = signature_of(function, follow_wrapped=True).parameters.values()
-    return [parameter for parameter in parameters if parameter.kind not in VARIADIC]
-
-
-def _missing_arguments(
-    parameters: Sequence[inspect.Parameter], available: Collection[str]
-) -> list[str]:
-    """Return the names of the required parameters for which no argument is available."""
-    required = [parameter.name for parameter in parameters if parameter.default is parameter.empty]
-    return [name for name in required if name not in available]
 
 
 def _fetch_version(url: str, label: str) -> str:

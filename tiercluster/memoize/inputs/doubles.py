@@ -100,19 +100,13 @@ def _replacement_of(owner: object, attribute: str) -> Replacement:
     answers_digest = digest_of(answers.describe(new_value))
     token = identity + answers_digest.hex()
 
-    fakes = _fakes_outside_key(owner, [new_value, *answers.functions])
-    return Replacement(attribute, token, fakes)
-
-
-def _fakes_outside_key(owner: object, patched_in: list[Any]) -> list[Any]:
-    """Return the user's code that a test has patched into a library, which the key would miss.
-
-    If the owner is the user's own module or class, the key already covers each attribute that the
-    cached function uses.
-    """
+    # The key would miss the user's code that a test has patched into a library. In the user's own
+    # module or class, the key already covers each attribute that the cached function uses.
     if _is_hand_written(owner):
-        return []
-    return [value for value in patched_in if _is_hand_written(value)]
+        fakes = []
+    else:
+        fakes = [value for value in (new_value, *answers.functions) if _is_hand_written(value)]
+    return Replacement(attribute, token, fakes)
 
 
 def _is_hand_written(value: Any) -> bool:
@@ -156,8 +150,12 @@ class _MockAnswers:
             return []
         self._visited.add(id(mock))
 
+        state = attributes(mock)
+        set_by_test = {name: value for name, value in state.items() if _is_setting(name, value)}
+        child_mocks = state["_mock_children"]
+
         pairs = []
-        for name, value in _children_and_settings(mock):
+        for name, value in sorted((child_mocks | set_by_test).items()):
             description = self.describe(value) if _is_mock(value) else self._describe_answer(value)
             # Merely accessing ``mock.x`` creates a child mock, whose description is empty. Skip it,
             # so that using a mock does not change the cache key.
@@ -175,14 +173,6 @@ class _MockAnswers:
         mock_classes = [class_named(name) for name in _MOCK_CLASSES]
         hash_by = {cls: self.describe for cls in mock_classes if cls is not None}
         return [_token_for(value), Hasher(Labels(), hash_by).digest(value)]
-
-
-def _children_and_settings(mock: object) -> list[tuple[str, Any]]:
-    """Return a mock's child mocks and the attributes that a test has set, sorted by name."""
-    state = attributes(mock)
-    set_by_test = {name: value for name, value in state.items() if _is_setting(name, value)}
-    child_mocks = state["_mock_children"]
-    return sorted((child_mocks | set_by_test).items())
 
 
 def _is_setting(name: str, value: object) -> bool:

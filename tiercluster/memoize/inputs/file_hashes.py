@@ -122,7 +122,7 @@ def make_mapped_writes_visible(files: Mapping[str, os.stat_result]) -> None:
     questions = [
         (_path_for_helper(path, status), stamp_of(status), wants_hash)
         for path, status in files.items()
-        if _may_have_unflushed_pages(status)
+        if unix_time() - status.st_ctime < UNSAVED_S
     ]
     if not questions:
         return
@@ -131,10 +131,6 @@ def make_mapped_writes_visible(files: Mapping[str, os.stat_result]) -> None:
         _ask_any_hasher(questions)
     except (OSError, EOFError) as error:
         raise _helper_failure(files, error) from error
-
-
-def _may_have_unflushed_pages(status: os.stat_result) -> bool:
-    return unix_time() - status.st_ctime < UNSAVED_S
 
 
 def _look_up_in_shared_table(stamps: Mapping[str, Stamp]) -> dict[str, bytes]:
@@ -174,7 +170,17 @@ def _hash_in_helper(
         reliable_stamps: The stamps (inode, size and times) under which to cache the hashes, by
             path. The hash of a file that is not listed here is not cached.
     """
-    answers = _request_hashes(files, reliable_stamps)
+    # If a file is sent with a stamp, the helper shares its hash with the user's other processes.
+    no_stamp = ()
+    wants_hash = True
+    try:
+        questions = [
+            (_path_for_helper(path, status), reliable_stamps.get(path, no_stamp), wants_hash)
+            for path, status in files.items()
+        ]
+        answers = _ask_any_hasher(questions)
+    except (OSError, EOFError) as error:
+        raise _helper_failure(files, error) from error
 
     digests = {}
     for (path, status), answer in zip(files.items(), answers, strict=True):
@@ -191,25 +197,6 @@ def _hash_in_helper(
                 if path in reliable_stamps:
                     _digests.put(reliable_stamps[path], digest)
     return digests
-
-
-def _request_hashes(
-    files: Mapping[str, os.stat_result], reliable_stamps: Mapping[str, Stamp]
-) -> list[Answer]:
-    """Ask a helper process for the hash of each file, and return its answers in the same order.
-
-    If a file is sent with a stamp, the helper also shares its hash with the user's other processes.
-    """
-    no_stamp = ()
-    wants_hash = True
-    try:
-        questions = [
-            (_path_for_helper(path, status), reliable_stamps.get(path, no_stamp), wants_hash)
-            for path, status in files.items()
-        ]
-        return _ask_any_hasher(questions)
-    except (OSError, EOFError) as error:
-        raise _helper_failure(files, error) from error
 
 
 def _raise_if_replaced(path: str) -> None:

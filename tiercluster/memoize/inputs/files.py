@@ -111,7 +111,12 @@ def hash_contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
     markers: dict[str, bytes] = {}
     files_to_hash: dict[str, os.stat_result] = {}
     visited_inodes = set[tuple[int, int]]()
-    pending = [path, *_nonempty_companions(path)]
+
+    pending = [path]
+    for companion in companion_files(path):
+        companion_status = status_of(companion)
+        if companion_status and companion_status.st_size:
+            pending.append(companion)
 
     while pending:
         current = pending.pop()
@@ -127,11 +132,18 @@ def hash_contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
         except OSError as error:  # Record the error, to notice if the path becomes readable.
             markers[current] = b"error %d" % (error.errno or 0)
         else:
-            if current == path:  # A pipe or device inside a directory is ignored.
-                _refuse_if_stream(path, status)
+            # A pipe or device inside a directory is ignored.
+            if current == path and _is_stream(status):
+                raise UncheckableInput(
+                    f"the stream {path} cannot be checked without consuming it; read it first, "
+                    "and pass the content as an argument"
+                )
 
         if len(markers) + len(files_to_hash) + len(pending) > MAX_FILES:
-            raise _too_many_files_error(path)
+            raise SerializationError(
+                f"{path} holds more than {MAX_FILES} files, which is too many to check; in "
+                "depends_on=, list a single file that changes whenever they do"
+            )
 
     return markers | hash_files(files_to_hash)
 
@@ -144,33 +156,7 @@ def _list_unless_visited(
     if inode in visited_inodes:
         return []
     visited_inodes.add(inode)
-    return _list_data_entries(directory)
 
-
-def _too_many_files_error(path: str) -> SerializationError:
-    return SerializationError(
-        f"{path} holds more than {MAX_FILES} files, which is too many to check; in "
-        "depends_on=, list a single file that changes whenever they do"
-    )
-
-
-def _refuse_if_stream(path: str, status: os.stat_result) -> None:
-    if _is_stream(status):
-        raise UncheckableInput(
-            f"the stream {path} cannot be checked without consuming it; read it first, "
-            "and pass the content as an argument"
-        )
-
-
-def _nonempty_companions(path: str) -> Iterator[str]:
-    for companion in companion_files(path):
-        status = status_of(companion)
-        if status and status.st_size:
-            yield companion
-
-
-def _list_data_entries(directory: str) -> list[str]:
-    """Return the sorted paths in a directory, without entries such as ``__pycache__``."""
     names = sorted(os.listdir(directory))
     return [os_path.join(directory, name) for name in names if not _TOOL_ENTRY.fullmatch(name)]
 
@@ -429,15 +415,12 @@ class RealPaths(dict[str, str]):
         if name in ("", os.curdir, os.pardir) or os_path.islink(path):
             real_path = os_path.realpath(path)
         else:
-            real_path = os_path.join(self._real_directory(directory), name)
+            # With a final slash, the directory has an empty name, so it is resolved in one step.
+            real_directory = self[os_path.join(directory, "")]
+            real_path = os_path.join(real_directory, name)
 
         self[path] = real_path
         return real_path
-
-    def _real_directory(self, directory: str) -> str:
-        """Resolve a directory, and remember the answer for the other files in it."""
-        # With a final slash, the path has an empty name, so `__missing__` resolves it in one step.
-        return self[os_path.join(directory, "")]
 
 
 def path_and_parents(path: str) -> Iterator[str]:

@@ -67,24 +67,19 @@ class _DirectoryCache:
         cached = self._entries.get(stamp)
         if cached:
             return cached
-        if _may_change_unnoticed(status):
+
+        # A directory may change and keep its timestamp, as right after another change.
+        if not is_settled(status) or not _has_reliable_timestamp(status):
             return _read_entries(directory)
 
-        self._clear_if_full()
-        entries = _read_entries(directory)
-        self._entries[stamp] = entries
-        self._size += entries.size
-        return entries
-
-    def _clear_if_full(self) -> None:
         if self._size >= MAX_REMEMBERED:
             self._entries = {}
             self._size = 0
 
-
-def _may_change_unnoticed(status: os.stat_result) -> bool:
-    """Return whether a directory could change and keep its timestamp, as right after a change."""
-    return not is_settled(status) or not _has_reliable_timestamp(status)
+        entries = _read_entries(directory)
+        self._entries[stamp] = entries
+        self._size += entries.size
+        return entries
 
 
 def _has_reliable_timestamp(status: os.stat_result) -> bool:
@@ -107,13 +102,7 @@ def _read_entries(directory: str) -> _Entries:
     is_cache_or_virtual_environment = any(entry.name in _TOOL_MARKERS for entry in entries)
     if is_cache_or_virtual_environment:
         entries = []
-    return _group_by_type(directory, entries, lowercase_names)
 
-
-def _group_by_type(
-    directory: str, entries: Collection[os.DirEntry[str]], lowercase_names: frozenset[str] | None
-) -> _Entries:
-    """Sort a directory's entries into subdirectories and file types, and drop those of tools."""
     subdirectories = []
     files_by_type: dict[str, list[str]] = {}
     for entry in entries:

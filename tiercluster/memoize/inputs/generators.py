@@ -195,23 +195,15 @@ def _snapshot_numpy(random: Any) -> Snapshot:
     """Return the state of the generator in the module `numpy.random`."""
     bit_generator = random.get_bit_generator()
     if type(bit_generator) is not random.MT19937:
-        return _snapshot_other_numpy_algorithm(random)
+        # The program has installed another algorithm, which can be compared, but not restored.
+        state = repr(random.get_state(legacy=False))
+        return Snapshot(state, pack=lambda: b"", is_seeded=lambda: True)
 
-    packed = _cached_numpy_state(random, bit_generator)
+    # Packing the state is slow, so reuse the bytes while the generator's memory is unchanged.
+    memory = _ctypes().string_at(bit_generator.ctypes.state_address, _NUMPY_BYTES)
+    packed = _latest_numpy_state.get(memory) or _pack_numpy(random, memory)
     is_seeded = partial(_is_numpy_seeded, bit_generator.seed_seq, packed)
     return Snapshot(packed, pack=lambda: packed, is_seeded=is_seeded)
-
-
-def _snapshot_other_numpy_algorithm(random: Any) -> Snapshot:
-    """Describe a generator that the program has installed. It can be compared, but not restored."""
-    state = repr(random.get_state(legacy=False))
-    return Snapshot(state, pack=lambda: b"", is_seeded=lambda: True)
-
-
-def _cached_numpy_state(random: Any, bit_generator: Any) -> bytes:
-    """Return NumPy's state as bytes. That is slow, so reuse them while the memory is unchanged."""
-    memory = _ctypes().string_at(bit_generator.ctypes.state_address, _NUMPY_BYTES)
-    return _latest_numpy_state.get(memory) or _pack_numpy(random, memory)
 
 
 def _is_numpy_seeded(seed_sequence: Any, packed: bytes) -> bool:

@@ -140,20 +140,14 @@ class InputChecker(NamedTuple):
         """
         if not self.untracked:
             return False
-        return self._is_untracked_by_path(recorded) or self._is_untracked_by_name(recorded)
 
-    def _is_untracked_by_path(self, recorded: Input) -> bool:
-        if recorded.kind not in ON_DISK:
-            return False
-        absolute_path = os_path.abspath(self.path_of(recorded))
-        return bool(self.pattern_for_path(absolute_path))
+        if recorded.kind in ON_DISK:
+            absolute_path = os_path.abspath(self.path_of(recorded))
+            if self.pattern_for_path(absolute_path):
+                return True
 
-    def _is_untracked_by_name(self, recorded: Input) -> bool:
-        """Return whether ``untracked=`` has any spelling of an input's name.
-
-        A secret, for example, may be listed as "API_KEY", "env:API_KEY" or "secret:API_KEY".
-        ``recorded.option`` is the standard spelling for each kind of input.
-        """
+        # Any spelling of the name counts. A secret, for example, may be listed as "API_KEY",
+        # "env:API_KEY" or "secret:API_KEY". ``recorded.option`` is the standard spelling.
         name = os.fsdecode(recorded.name)
         match recorded.kind:
             case Kind.VARIABLE | Kind.SETTINGS:
@@ -304,16 +298,13 @@ class InputChecker(NamedTuple):
         if trace.used_network:
             record_network_use()
         for recorded in (*trace.inputs, *trace.libraries.used):
-            if not self.is_untracked(recorded):
-                self._report_to_each_caller(recorded)
-
-    def _report_to_each_caller(self, recorded: Input) -> None:
-        """Report one input to the `Watch` of each running cached function that tracks it."""
-        name = self.path_of(recorded)
-        is_on_disk = recorded.kind in ON_DISK
-        watches = watches_of_file(name) if is_on_disk else watches_of_variable(name)
-        for watch in watches:
-            self._report_to(watch, recorded, name)
+            if self.is_untracked(recorded):
+                continue
+            name = self.path_of(recorded)
+            is_on_disk = recorded.kind in ON_DISK
+            watches = watches_of_file(name) if is_on_disk else watches_of_variable(name)
+            for watch in watches:
+                self._report_to(watch, recorded, name)
 
     def _report_to(self, watch: Watch, recorded: Input, name: str) -> None:
         """Record an input of a nested cached call as if the calling function had used it itself.
@@ -347,7 +338,10 @@ class InputChecker(NamedTuple):
             case Kind.SETTINGS:
                 watch.has_iterated_environment = True
             case Kind.SECRET:
-                _report_secret_if_variable(watch, name)
+                # A secret that is not a variable is a client's credential, such as ``api_key``. The
+                # calling function may have another client whose credential has the same name.
+                if name in os.environ:
+                    watch.record_variable(name, os.environ[name], Caller.LIBRARY)
             case Kind.LIBRARY:
                 watch.libraries.add(name)
             case Kind.ABSENT_MODULE:
@@ -362,16 +356,6 @@ class InputChecker(NamedTuple):
 
 # A checker for code that has neither a checkout nor options.
 DEFAULT_CHECKER: Final = InputChecker(project="", untracked=frozenset(), read_settings=dict)
-
-
-def _report_secret_if_variable(watch: Watch, name: str) -> None:
-    """Report a nested call's secret to its caller, if the secret is an environment variable.
-
-    Any other secret is a client's credential, such as ``api_key``. The calling function may have
-    another client whose credential has the same name.
-    """
-    if name in os.environ:
-        watch.record_variable(name, os.environ[name], Caller.LIBRARY)
 
 
 def _is_as_if_not_loaded(recorded: Input, state: bytes | None) -> bool:

@@ -65,7 +65,8 @@ def may_affect_result(name: str) -> bool:
         return True
     if _is_operational(name) or not environment.may_be_setting(name):
         return False
-    return not _is_name_of_secret(name) and not _SET_BY_LIBRARY().fullmatch(name)
+    would_be_secret = is_secret(name, "a value")  # Secrets have their own rules.
+    return not would_be_secret and not _SET_BY_LIBRARY().fullmatch(name)
 
 
 def _is_operational(name: str) -> bool:
@@ -73,11 +74,6 @@ def _is_operational(name: str) -> bool:
     upper_name = name.upper()
     has_operational_word = not _OPERATIONAL_WORDS.isdisjoint(upper_name.split("_"))
     return has_operational_word or bool(_OPERATIONAL_PREFIX().match(upper_name))
-
-
-def _is_name_of_secret(name: str) -> bool:
-    """Return whether a variable would be a secret if it were set. Secrets have their own rules."""
-    return is_secret(name, "a value")
 
 
 def is_in_key(name: str, packages: Collection[str]) -> bool:
@@ -120,16 +116,12 @@ class KeyVariables:
             return digests
 
         copied_environment = dict(current_environment)
-        digests = self._hash_variables_in(copied_environment)
-        self._last_read = (copied_environment, digests)
-        return digests
-
-    def _hash_variables_in(self, undecoded_environment: dict[Any, Any]) -> dict[str, bytes]:
-        """Hash the variables that belong in the key, apart from secrets."""
         digests = {}
-        for raw_name, raw_value in undecoded_environment.items():
+        for raw_name, raw_value in copied_environment.items():
             name = os.fsdecode(raw_name)
             value = os.fsdecode(raw_value)
             if is_in_key(name, self._libraries) and not is_secret(name, value):
                 digests[name] = environment.value_digest(value)
+
+        self._last_read = (copied_environment, digests)
         return digests

@@ -170,22 +170,17 @@ class MemoValues:
 
         current = self._fingerprint(entry.value)
         if was_hashed_before:
-            self._record_if_changed(entry, current, is_by_cached_call=is_by_cached_call)
+            has_any_change = current.digest != entry.digest
+            has_change_outside_caches = current.digest_without_caches != entry.digest_without_caches
+            if has_any_change and not is_by_cached_call:
+                # Loading the value again would not repeat the program's change.
+                entry.is_reproducible = False
+            elif has_change_outside_caches:
+                # Merely using a value may fill its internal caches, so only other changes count.
+                self._record_change_by_cached_call(entry)
+
         entry.digest = current.digest
         entry.digest_without_caches = current.digest_without_caches
-
-    def _record_if_changed(
-        self, entry: _Entry, current: Fingerprint, *, is_by_cached_call: bool
-    ) -> None:
-        """Compare a value's current hashes with its previous ones, and record any change."""
-        has_any_change = current.digest != entry.digest
-        has_change_outside_caches = current.digest_without_caches != entry.digest_without_caches
-        if has_any_change and not is_by_cached_call:
-            # Loading the value again would not repeat the program's change.
-            entry.is_reproducible = False
-        elif has_change_outside_caches:
-            # Merely using a value may fill its internal caches, so only other changes count.
-            self._record_change_by_cached_call(entry)
 
     def _record_change_by_cached_call(self, entry: _Entry) -> None:
         entry.is_reproducible = False
@@ -310,23 +305,17 @@ def depends_only_on_arguments(memoized: Any) -> bool:
     function = memoized.__wrapped__
     if type(function) is not FunctionType or function.__closure__:
         return False
-    if _may_import_or_read(function):
-        return False
-    return all(value is memoized or value is math for value in _globals_used_by(function))
 
-
-def _may_import_or_read(function: FunctionType) -> bool:
-    """Return whether a function imports a module, or uses a name like ``open`` or ``read_csv``."""
+    # It must neither import a module, nor use a name like ``open`` or ``read_csv``.
     analysis = analyze(function.__code__)
     other_names = analysis.names_read - {function.__name__}
-    return bool(analysis.imports) or any(_READING_NAME.fullmatch(name) for name in other_names)
+    if analysis.imports or any(_READING_NAME.fullmatch(name) for name in other_names):
+        return False
 
-
-def _globals_used_by(function: FunctionType) -> list[Any]:
-    """Return the values of the globals that a function refers to."""
-    global_names = {use.name for use in analyze(function.__code__).uses if use.is_global}
+    global_names = {use.name for use in analysis.uses if use.is_global}
     namespace = function.__globals__
-    return [namespace[name] for name in global_names if name in namespace]
+    used_globals = [namespace[name] for name in global_names if name in namespace]
+    return all(value is memoized or value is math for value in used_globals)
 
 
 def _may_change(value: Any) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
 from io import IOBase
@@ -126,7 +126,11 @@ class Recording:
             if self._rules.may_read_unseen:
                 self._add_files_named_in_files()
             if "duckdb" in self._strings.libraries:
-                names_in_views = list(databases.names_in_views(self._database_names()))
+                # Any input file that Python has not opened may be a database.
+                names = [file.name for file in self._files.values() if file.kind is not Kind.OUTPUT]
+                names += self._files_in_key
+                unopened = [name for name in names if self._path_of(name) not in self._watch.read]
+                names_in_views = list(databases.names_in_views(unopened))
                 self._rules.add_indirectly_named(names_in_views)
             self._rules.add_existence_checks()
             forget_new_files(self._watch, is_worth_keeping=self._is_input_that_call_does_not_name)
@@ -261,8 +265,14 @@ class Recording:
             if name.isidentifier() and not is_installed_module(name):
                 shared_inputs.append(_make_input(Kind.ABSENT_MODULE, name, [ABSENT]))
 
+        # The times of the run's files matter to code that reads them, as to pick the latest.
         if not _TIME_READERS.isdisjoint(self._strings.identifiers):
-            shared_inputs += self._time_inputs()
+            file_names = {file.name for file in self._files.values() if file.kind is Kind.FILE}
+            file_names.update(self._files_in_key, self._rules.listed_names())
+            for name in sorted(filter(os_path.isfile, file_names)):
+                state = self._read_state(FileInput(name, Kind.SIZE_AND_TIME))
+                shared_inputs += self._portable_inputs(Kind.SIZE_AND_TIME, name, [state])
+
         if self._depends_on_home_location(result):
             home_state = environment.value_digest(os.environ.get(HOME_VARIABLE))
             shared_inputs.append(_make_input(Kind.VARIABLE, HOME_VARIABLE, states=[home_state]))
@@ -278,14 +288,6 @@ class Recording:
             file_inputs = [each for path in paths for each in inputs_by_path[path]]
             inputs_by_item.append((*file_inputs, *shared_inputs))
         return inputs_by_item
-
-    def _time_inputs(self) -> Iterator[Input]:
-        """Yield the times of the run's files, for code that reads them, as to pick the latest."""
-        names = {file.name for file in self._files.values() if file.kind is Kind.FILE}
-        names.update(self._files_in_key, self._rules.listed_names())
-        for name in sorted(filter(os_path.isfile, names)):
-            state = self._read_state(FileInput(name, Kind.SIZE_AND_TIME))
-            yield from self._portable_inputs(Kind.SIZE_AND_TIME, name, [state])
 
     def _portable_inputs(
         self, kind: Kind, name: str, states: Sequence[bytes], pattern: str = ""
@@ -451,23 +453,20 @@ class Recording:
             if is_secret(name, value) or (may_matter and environment.password_in(value)):
                 yield secret_input(name, value)
 
-        for name in self._rules.files_with_secrets():
-            yield from self._inputs_for_secrets_in(name)
-
-    def _inputs_for_secrets_in(self, file_name: str) -> Iterator[Input]:
-        """Yield an input for each secret in a file such as ``.env``, to notice if it changes."""
-        locations = self._relocator.locations_of(file_name)
-        file_location = next(location for location in locations if location.is_required)
-        secrets = secret_hashes.secrets_in_file(self._watch.absolute(file_name))
-        for secret_name, value in sorted(secrets.items()):
-            # The field ``name`` is needed for the file, so the secret's name goes into ``version``.
-            yield replace(
-                secret_input(secret_name, value),
-                kind=Kind.SECRET_IN_FILE,
-                root=file_location.root,
-                name=os.fsencode(file_location.name),
-                version=secret_name,
-            )
+        # Each secret in a file such as ``.env`` is an input of its own.
+        for file_name in self._rules.files_with_secrets():
+            locations = self._relocator.locations_of(file_name)
+            file_location = next(location for location in locations if location.is_required)
+            secrets = secret_hashes.secrets_in_file(self._watch.absolute(file_name))
+            for secret_name, secret in sorted(secrets.items()):
+                # The field ``name`` is needed for the file, so ``version`` gets the secret's name.
+                yield replace(
+                    secret_input(secret_name, secret),
+                    kind=Kind.SECRET_IN_FILE,
+                    root=file_location.root,
+                    name=os.fsencode(file_location.name),
+                    version=secret_name,
+                )
 
     def _depends_on_home_location(self, result: Any) -> bool:
         """Return whether the result depends on where the user's home directory is.
@@ -500,6 +499,7 @@ class Recording:
         Libraries read dozens of variables that differ in each shell, and change no result. Those
         matter only if the user's code mentions them.
         """
+        strings = self._strings
         reads = dict(self._watch.variables)
         values = {
             name: read.value for name, read in reads.items() if self._always_matters(name, read)
@@ -507,8 +507,18 @@ class Recording:
 
         # The search for mentions is slow, so skip it if it cannot add a variable.
         has_skipped_reads = len(values) < len(reads)
-        if self._code_uses_environment() or has_skipped_reads:
-            values |= self._find_mentioned_variables(reads)
+        uses_environment = not environment.ENVIRONMENT_ACCESSORS.isdisjoint(strings.identifiers)
+        if uses_environment or has_skipped_reads:
+            for name in strings.possible_variables():
+                if name in reads:
+                    values[name] = reads[name].value
+                elif (
+                    uses_environment
+                    and name in strings.all_strings
+                    and environment.may_be_setting(name)
+                ):
+                    # A worker, or a helper that has cached its result, may have read it unseen.
+                    values[name] = os.environ.get(name)
 
         is_untracked = self._watch.exclusions.excludes_variable
         return {name: value for name, value in values.items() if not is_untracked(name)}
@@ -533,25 +543,6 @@ class Recording:
             return name in self._strings.all_strings or environment.selects_service(name)
         is_in_key = library_variables.is_in_key(name, self._strings.packages)
         return is_in_key and not self._watch.exclusions.excludes_variable(name)
-
-    def _code_uses_environment(self) -> bool:
-        return not environment.ENVIRONMENT_ACCESSORS.isdisjoint(self._strings.identifiers)
-
-    def _find_mentioned_variables(self, reads: Mapping[str, VariableRead]) -> dict[str, str | None]:
-        """Return the values of the environment variables whose names are in the call's strings."""
-        uses_environment = self._code_uses_environment()
-
-        values = {}
-        for name in self._strings.possible_variables():
-            if name in reads:
-                values[name] = reads[name].value
-            elif uses_environment and self._is_named_setting(name):
-                # A worker, or a helper that has cached its result, may have read it unseen.
-                values[name] = os.environ.get(name)
-        return values
-
-    def _is_named_setting(self, name: str) -> bool:
-        return name in self._strings.all_strings and environment.may_be_setting(name)
 
     # --- what Python does not see ---------------------------------------------------------------
 
@@ -613,19 +604,15 @@ class Recording:
             return
 
         for reader in _attributes_always_used_by(code):
-            if self._is_file_reader_of(reader, native_libraries):
+            if not _FILE_READER.fullmatch(reader):
+                continue
+            dotted_names_in_code = self._strings.libraries  # such as "cv2.imread"
+            if any(f"{library}.{reader}" in dotted_names_in_code for library in native_libraries):
                 yield HiddenInput(
                     f"it calls {reader}, and tiercluster cannot tell which file that reads",
                     "Pass the file's path as an argument, or list the file in depends_on=",
                     name=f"reader:{reader}",
                 )
-
-    def _is_file_reader_of(self, function_name: str, libraries: Iterable[str]) -> bool:
-        """Return whether a name is a reader like "imread" that the code takes from a library."""
-        if not _FILE_READER.fullmatch(function_name):
-            return False
-        dotted_names_in_code = self._strings.libraries  # such as "cv2.imread"
-        return any(f"{library}.{function_name}" in dotted_names_in_code for library in libraries)
 
     def _find_network_paths(self) -> Iterator[HiddenInput]:
         """Yield a hidden input for each argument with a network path that native code may read.
@@ -636,7 +623,9 @@ class Recording:
         # A path that Python itself has opened is an ordinary input.
         opened_paths = {slashed(read.name) for read in list(self._watch.read.values())}
         for parameter, value in self._strings.arguments.items():
-            if _network_paths_in(value) - opened_paths:
+            names = file_names_in(plain_strings_in(value))
+            network_paths = {slashed(name) for name in names if is_remote(name)}
+            if network_paths - opened_paths:
                 yield HiddenInput(
                     f"its argument {parameter} has a network path, which cannot be checked",
                     "Pass a Path or use a drive letter, unless the file never changes",
@@ -662,12 +651,6 @@ class Recording:
             return True
         commands = (text.partition(" ")[0] for text in self._strings.code_strings)
         return any(os_path.basename(command) == program for command in commands)
-
-    def _database_names(self) -> list[str]:
-        """Return the input files that may be DuckDB databases: Python has not opened them."""
-        names = [file.name for file in self._files.values() if file.kind is not Kind.OUTPUT]
-        names += self._files_in_key
-        return [name for name in names if self._path_of(name) not in self._watch.read]
 
     def _add_files_named_in_files(self) -> None:
         """Make the result depend on the files that are named inside its input files.
@@ -725,12 +708,6 @@ def _attributes_always_used_by(code: CodeType) -> Iterator[str]:
     for action, always_runs in analyze(code).events:
         if always_runs and isinstance(action, Use) and action.attribute_path:
             yield action.attribute_path[-1]
-
-
-def _network_paths_in(value: Any) -> set[str]:
-    """Return the strings such as ``//server/share/a.csv`` in a value, with forward slashes."""
-    names = file_names_in(plain_strings_in(value))
-    return {slashed(name) for name in names if is_remote(name)}
 
 
 def _contains_name_of_home(result: Any) -> bool:

@@ -87,7 +87,12 @@ class Relocator:
             yield from self._locations_of_built_path(path, rooted)
 
         # 2. Code that calls ``Path.home()`` or the like may also look in the colleague's home.
-        yield from self._location_in_home(path, rooted, is_hard_coded=is_hard_coded)
+        path_in_home = self._relative_to_home(path)
+        if path_in_home is not None and self.uses_home:
+            if rooted.root is Root.PROJECT:  # The project is its more likely starting point.
+                yield Location(Root.HOME, path_in_home, is_required=False)
+            elif is_hard_coded:
+                yield Location(Root.HOME, path_in_home)
 
         # 3. A path outside the project may have been built from it, as in ``PROJECT / "../data"``.
         is_outside_project = bool(self._project) and rooted.root is not Root.PROJECT
@@ -149,19 +154,6 @@ class Relocator:
             return [rooted, Location(Root.NONE, relative_path, is_required=False)]
         return [Location(Root.NONE, relative_path), rooted._replace(is_required=False)]
 
-    def _location_in_home(
-        self, path: str, rooted: Location, *, is_hard_coded: bool
-    ) -> Iterator[Location]:
-        """Yield a path relative to the home directory, if the code may have built it from there."""
-        path_in_home = self._relative_to_home(path)
-        if path_in_home is None or not self.uses_home:
-            return
-
-        if rooted.root is Root.PROJECT:  # The project is its more likely starting point.
-            yield Location(Root.HOME, path_in_home, is_required=False)
-        elif is_hard_coded:
-            yield Location(Root.HOME, path_in_home)
-
     def _location_beside_project(
         self, path: str, rooted: Location, *, is_hard_coded: bool
     ) -> Location:
@@ -180,17 +172,12 @@ class Relocator:
         # Require a colleague to have the file there only if our path has no other explanation.
         is_built_from_home = rooted.root is Root.HOME and self.uses_home
         has_other_explanation = is_hard_coded or is_built_from_home
-        is_required = self._code_names_start_of(relative_path) and not has_other_explanation
-        return Location(Root.PROJECT, relative_path, is_required)
 
-    def _code_names_start_of(self, relative_path: str) -> bool:
-        """Return whether the call's strings have the first name in a path, not counting "..".
-
-        Code that builds ``../../shared/data.csv`` from the project must have the string "shared".
-        """
+        # Code that builds ``../../shared/data.csv`` from the project must have the string "shared".
         names = [segment for segment in relative_path.split("/") if segment != pardir]
         first_name = names[0] if names else ""
-        return first_name in self._all_segments
+        is_required = first_name in self._all_segments and not has_other_explanation
+        return Location(Root.PROJECT, relative_path, is_required)
 
     def _relative_to_root(self, path: str) -> Location:
         """Express an absolute path relative to the project or the user's home, if it is inside."""

@@ -62,9 +62,22 @@ class SeedDetector:
         An unseeded state is remembered, so that later states can be recognized as following from
         it.
         """
-        self._check_first_state_once()
-        if self._continues_unseeded_sequence(state):  # The program has only drawn numbers since.
-            return False
+        # Check the first state only now, since that is too slow to do during an import.
+        first_state = self._unchecked_first_state
+        if first_state is not None:
+            if _is_new_and_unseeded(first_state):
+                self._unseeded_state = first_state
+            self._unchecked_first_state = None
+
+        # If the program has only drawn numbers since the last known unseeded state, replaying the
+        # generator from there must eventually produce the bytes that ``state`` gives next.
+        start = self._unseeded_state
+        if start is not None:
+            next_bytes = _generator_in(state).randbytes(SAMPLE_BYTES)
+            recent_state = _replay_until(next_bytes, start)
+            if recent_state is not None:
+                self._unseeded_state = recent_state  # so that the next replay is short
+                return False
 
         # ``random.seed()`` without an argument starts a new unseeded sequence.
         if _is_new_and_unseeded(state):
@@ -72,34 +85,6 @@ class SeedDetector:
             return False
 
         self._unseeded_state = None
-        return True
-
-    def _check_first_state_once(self) -> None:
-        """Remember the first state if it is unseeded. This is too slow to do during an import."""
-        first_state = self._unchecked_first_state
-        if first_state is None:
-            return
-
-        if _is_new_and_unseeded(first_state):
-            self._unseeded_state = first_state
-        self._unchecked_first_state = None
-
-    def _continues_unseeded_sequence(self, state: State) -> bool:
-        """Return whether the program has only drawn numbers since the last known unseeded state.
-
-        If so, replaying the generator from that old state must eventually produce the same bytes
-        that ``state`` gives next.
-        """
-        start = self._unseeded_state
-        if start is None:
-            return False
-
-        next_bytes = _generator_in(state).randbytes(SAMPLE_BYTES)
-        recent_state = _replay_until(next_bytes, start)
-        if recent_state is None:
-            return False
-
-        self._unseeded_state = recent_state  # so that the next replay is short
         return True
 
 

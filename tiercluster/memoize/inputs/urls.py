@@ -14,7 +14,6 @@ from urllib.parse import unquote, urlsplit
 from urllib.request import (
     HTTPBasicAuthHandler,
     HTTPPasswordMgrWithPriorAuth,
-    OpenerDirector,
     Request,
     build_opener,
     urlopen,
@@ -71,17 +70,14 @@ def _open(url: str, method: str) -> Any:
         return urlopen(request, timeout=TIMEOUT_S)
 
     server = f"{parts.scheme}://{urlsplit(request.full_url).netloc}/"
-    opener = _opener_with_login(
-        server, user=unquote(parts.username), password=unquote(parts.password or "")
-    )
-    return opener.open(request, timeout=TIMEOUT_S)
+    user = unquote(parts.username)
+    password = unquote(parts.password or "")
 
-
-def _opener_with_login(server: str, *, user: str, password: str) -> OpenerDirector:
-    """Return an opener that sends a login to one server only, even if that server redirects."""
+    # The login goes to this server only, even if the server redirects.
     logins = HTTPPasswordMgrWithPriorAuth()
     logins.add_password(None, server, user, password, is_authenticated=True)
-    return build_opener(HTTPBasicAuthHandler(logins))
+    opener = build_opener(HTTPBasicAuthHandler(logins))
+    return opener.open(request, timeout=TIMEOUT_S)
 
 
 def _without_login(url: str) -> str:
