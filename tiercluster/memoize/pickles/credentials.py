@@ -98,7 +98,12 @@ def find_credential(dump: Dump) -> str | None:
     if _has_session_in_jar(dump):
         return "the cookie of a session"
 
-    credential_name = _find_named_credential(dump)
+    # Look for a credential under a dict key, and then in an attribute.
+    suspicious_names = _find_suspicious_names(dump.texts)
+    if not suspicious_names:
+        return None
+    key = _find_credential_in_containers(dump.objects, suspicious_names)
+    credential_name = key or _find_credential_attribute(dump.objects, suspicious_names)
     if credential_name is not None:
         return f"a credential under the name {credential_name!r}"
     return None
@@ -131,16 +136,6 @@ def _has_session_in_jar(dump: Dump) -> bool:
 
     cookies = (item for item in dump.objects if type(item) is cookiejar.Cookie)
     return any(_SESSION_COOKIE().match(f"{cookie.name}={cookie.value}") for cookie in cookies)
-
-
-def _find_named_credential(dump: Dump) -> str | None:
-    """Return the dict key or attribute name under which a pickle holds a credential, if any."""
-    suspicious_names = _find_suspicious_names(dump.texts)
-    if not suspicious_names:
-        return None
-
-    key = _find_credential_in_containers(dump.objects, suspicious_names)
-    return key or _find_credential_attribute(dump.objects, suspicious_names)
 
 
 def _find_suspicious_names(texts: Sequence[str | bytes]) -> dict[str, str]:
@@ -183,7 +178,12 @@ def _find_credential_in_containers(
             values_by_ambiguous_key[key].add(_as_text(value))
         elif _looks_like_credential(suspicious_names[key], _as_text(value)):
             return key
-    return _find_key_with_access_tokens(values_by_ambiguous_key)
+
+    for key, values in values_by_ambiguous_key.items():
+        is_column_of_data = len(values) > MAX_TOKENS  # such as a tokenizer's output
+        if not is_column_of_data and any(_is_random_token(value) for value in values):
+            return key
+    return None
 
 
 def _is_ambiguous_name(name: str) -> bool:
@@ -192,19 +192,6 @@ def _is_ambiguous_name(name: str) -> bool:
     A name such as "api_token" clearly means a secret. But "token" may hold the words of a text.
     """
     return name.endswith("token") and not name.endswith(_PASSWORD_NAMES)
-
-
-def _find_key_with_access_tokens(values_by_key: Mapping[str, Collection[str]]) -> str | None:
-    for key, values in values_by_key.items():
-        if _are_access_tokens(values):
-            return key
-    return None
-
-
-def _are_access_tokens(values: Collection[str]) -> bool:
-    """Return whether the distinct values under a key such as "token" suggest a credential."""
-    is_column_of_data = len(values) > MAX_TOKENS  # such as a tokenizer's output
-    return not is_column_of_data and any(_is_random_token(value) for value in values)
 
 
 def _find_entries(objects: Sequence[Any], keys: Collection[str]) -> Iterator[tuple[str, Any]]:
@@ -258,20 +245,6 @@ def _find_credential_attribute(
         objects: All objects in a pickle.
         suspicious_names: The attribute names to look for, each with its spelling in snake case.
     """
-    credential_ids_by_name = _credentials_in_attributes(objects, suspicious_names)
-
-    # A class may leave its credential out of the pickle, as by ``__getstate__``. A pickled object's
-    # state is a dict, so report the credential only if one of the pickled dicts holds it.
-    for name, value in _find_entries(objects, set(credential_ids_by_name)):
-        if id(value) in credential_ids_by_name[name]:
-            return str(name)
-    return None
-
-
-def _credentials_in_attributes(
-    objects: Sequence[Any], suspicious_names: Mapping[str, str]
-) -> dict[str, set[int]]:
-    """Return the `id` of each credential in these objects' attributes, by the attribute's name."""
     credential_ids_by_name = defaultdict[str, set[int]](set)
     for item in objects:
         if type(item) in _BUILT_IN_TYPES or issubclass(type(item), type):
@@ -280,7 +253,13 @@ def _credentials_in_attributes(
         for name, value in attributes(item).items():
             if name in suspicious_names and _is_credential_attribute(suspicious_names[name], value):
                 credential_ids_by_name[name].add(id(value))
-    return credential_ids_by_name
+
+    # A class may leave its credential out of the pickle, as by ``__getstate__``. A pickled object's
+    # state is a dict, so report the credential only if one of the pickled dicts holds it.
+    for name, value in _find_entries(objects, set(credential_ids_by_name)):
+        if id(value) in credential_ids_by_name[name]:
+            return str(name)
+    return None
 
 
 def _is_credential_attribute(name: str, value: object) -> bool:

@@ -303,24 +303,27 @@ class _LossCheckingPickler(_Pickler):
         """
         super()._inspect_class(cls)
         self._sentinels.add_class(cls)
-        self._record_if_generated(cls)
+
+        # A class that a global object has created is stored by its dotted name. For example, pint's
+        # ``units = UnitRegistry()`` creates the class ``units.Quantity``.
+        generated_name = self._sentinels.find_generated_class(cls)
+        if generated_name is not None:
+            self._generated_classes[cls] = generated_name
 
         if shape_registry.registered_shape(cls) is not None:
             return  # the user has registered how to serialize this class
 
         _refuse_if_owns_resource(cls)
-        _refuse_if_remote_handle(cls)
-        if _is_pickled_completely(cls):
+
+        # A future or the like is valid only while its job exists.
+        if cls.__name__ in _REMOTE_HANDLES and package_of(cls) in REMOTE_EXECUTORS:
+            raise WouldBeLost(
+                f"it holds a {cls.__name__}, which will expire; return its value instead"
+            )
+
+        is_pure_python = native_base(cls) is object and cls is not object
+        if is_pure_python and not _pickling_overrides(cls) and not _may_save_its_hash(cls):
             self._plain_classes.add(cls)
-
-    def _record_if_generated(self, cls: type) -> None:
-        """Remember the dotted name of a class that a global object has created, to store it by.
-
-        For example, pint's ``units = UnitRegistry()`` creates the class ``units.Quantity``.
-        """
-        name = self._sentinels.find_generated_class(cls)
-        if name is not None:
-            self._generated_classes[cls] = name
 
     def _reduce_instance(self, item: Any) -> Any:
         """Return a ``__reduce__`` tuple that pickles an object without a loss, or `_USE_DEFAULT`.
@@ -330,9 +333,10 @@ class _LossCheckingPickler(_Pickler):
         """
         cls: Any = type(item)
 
+        # Pickle a sentinel such as ``MISSING = object()`` by its name, so that ``is`` still holds.
         sentinel = self._sentinels.find_sentinel(item)
         if sentinel is not None:
-            return _reduce_sentinel(item, sentinel)
+            return _sentinel, (sentinel.module, sentinel.path, cls.__qualname__, attributes(item))
 
         if cls in self._plain_classes:  # pickle keeps all of their attributes
             return _USE_DEFAULT
@@ -346,7 +350,19 @@ class _LossCheckingPickler(_Pickler):
         library_reduction = self._reduce_library_data(item)
         if library_reduction is not None:
             return library_reduction
-        return self._reduce_unusual_instance(item)
+
+        # Pickle could mishandle the instances of these classes.
+        if cls in self._generated_classes:  # such as pint's ``units.Quantity``
+            module, path = self._generated_classes[cls]
+            return _of_made_class, (module, path, attributes(item))
+        if _converts_its_contents(cls):  # such as a `dict` subclass with its own ``__setitem__``
+            return _reduce_as_built_in(item)
+        if _pickling_overrides(cls):  # such as ``__getstate__``, which may drop attributes
+            reduction = self._reduce_with_own_methods(item)
+            return _with_cause(item, reduction)
+        if _may_save_its_hash(cls):
+            _refuse_saved_hash(item)
+        return _USE_DEFAULT
 
     def _reduce_library_data(self, item: Any) -> Any | None:
         """Return how to pickle an array or data frame that needs special care; None for the rest.
@@ -368,21 +384,6 @@ class _LossCheckingPickler(_Pickler):
         library_shapes.check_no_known_loss(item)
         return None
 
-    def _reduce_unusual_instance(self, item: Any) -> Any:
-        """Return how to pickle an object whose class pickle could mishandle, or `_USE_DEFAULT`."""
-        cls: Any = type(item)
-        if cls in self._generated_classes:  # such as pint's ``units.Quantity``
-            module, path = self._generated_classes[cls]
-            return _of_made_class, (module, path, attributes(item))
-        if _converts_its_contents(cls):  # such as a `dict` subclass with its own ``__setitem__``
-            return _reduce_as_built_in(item)
-        if _pickling_overrides(cls):  # such as ``__getstate__``, which may drop attributes
-            reduction = self._reduce_with_own_methods(item)
-            return _with_cause(item, reduction)
-        if _may_save_its_hash(cls):
-            _refuse_saved_hash(item)
-        return _USE_DEFAULT
-
     def check_result(self, value: Any, objects: Sequence[Any]) -> None:
         """Raise `WouldBeLost` if the user's data holds a plain ``object()`` that is not a global.
 
@@ -392,7 +393,11 @@ class _LossCheckingPickler(_Pickler):
         if not self._anonymous_object_ids:
             return
 
-        user_data = self._collect_user_data(value, objects)
+        # The user's data is the result itself, and the attributes of the user's own objects.
+        user_classes = {cls for cls in self._seen_classes if is_user_code(cls)}
+        user_states = [attributes(item) for item in objects if type(item) in user_classes]
+        user_data = [[value], *user_states]
+
         ids_outside_user_data = _ids_not_within(user_data, self._anonymous_object_ids)
         ids_in_user_data = self._anonymous_object_ids - ids_outside_user_data
         if ids_in_user_data:
@@ -400,12 +405,6 @@ class _LossCheckingPickler(_Pickler):
                 "it holds a plain object(), and a stored copy would not equal the original; define "
                 "the object as a global, as in `MISSING = object()`, so that it is stored by name"
             )
-
-    def _collect_user_data(self, value: Any, objects: Sequence[Any]) -> list[Any]:
-        """Return containers with the result itself and the attributes of the user's own objects."""
-        user_classes = {cls for cls in self._seen_classes if is_user_code(cls)}
-        user_states = [attributes(item) for item in objects if type(item) in user_classes]
-        return [[value], *user_states]
 
     def _reduce_with_own_methods(self, item: Any) -> Any:
         """Pickle an object whose class defines methods such as ``__reduce__`` or ``__getstate__``.
@@ -421,7 +420,12 @@ class _LossCheckingPickler(_Pickler):
         # If the user has written the methods, check that they preserve the object's attributes.
         defining_classes = _pickling_overrides(cls).values()
         if any(is_user_code(defining_class) for defining_class in defining_classes):
-            self._audit_user_reduction(item, reduction)
+            attrs = _attributes_to_preserve(item)
+            omitted = _omitted_attributes(attrs, reduction)
+            included = {name: value for name, value in attrs.items() if name not in omitted}
+
+            self.expected_attributes.append((item, included))  # checked whenever it is loaded
+            self._record_possible_loss(item, attrs, omitted)  # checked once, before it is stored
             return reduction
 
         return self._check_library_reduction(item, reduction)
@@ -431,61 +435,33 @@ class _LossCheckingPickler(_Pickler):
 
         We trust a library with its own state, but it may drop attributes that the user has added.
         """
-        cls = type(item)
+        cls: type = type(item)
         omitted = _omitted_attributes(attributes(item), reduction)
-        self._record_dropped_user_attributes(item, reduction, omitted)
-        self._exempt_library_state(cls, reduction)
-
-        if omitted:  # the class's own constructor may be needed to rebuild those attributes
-            return reduction
-        return _bypass_subclass_constructor(cls, reduction)
-
-    def _audit_user_reduction(self, item: Any, reduction: _Reduction) -> None:
-        """Arrange for checks that the user's own pickling methods preserve every attribute."""
-        attrs = _attributes_to_preserve(item)
-        omitted = _omitted_attributes(attrs, reduction)
-        included = {name: value for name, value in attrs.items() if name not in omitted}
-
-        self.expected_attributes.append((item, included))  # checked whenever it is loaded
-        self._record_possible_loss(item, attrs, omitted)  # checked once, before it is stored
-
-    def _record_dropped_user_attributes(
-        self, item: Any, reduction: _Reduction, omitted: Sequence[str]
-    ) -> None:
-        """Find the attributes that the user has added to a library's object, and that get dropped.
-
-        After ``model.note = "first try"``, the library's ``__reduce__`` knows nothing of ``note``.
-        Such attributes are noted, and `dump` later loads a test copy to see if they come back.
-
-        Args:
-            item: The object.
-            reduction: The tuple from the library's ``__reduce__``.
-            omitted: The attributes whose values are nowhere in that tuple.
-        """
-        attrs = attributes(item)
-        state = _state_dict_of(reduction)
 
         # ``omitted`` can miss scalars: after ``model.version = 1``, any other 1 in the tuple makes
         # that attribute look saved. So a scalar counts as saved only if the state has its name.
+        attrs = attributes(item)
+        state = _state_dict_of(reduction)
         scalars_not_in_state = [
             name for name in attrs if type(attrs[name]) in SCALAR_TYPES and name not in state
         ]
         unsaved = [*scalars_not_in_state, *omitted]
 
-        added_by_user = [
-            name for name in unsaved if _is_added_by_user(type(item), name, attrs[name])
-        ]
+        # After ``model.note = "first try"``, the library's ``__reduce__`` knows nothing of
+        # ``note``. `dump` later loads a test copy, to see if such attributes come back.
+        added_by_user = [name for name in unsaved if _is_added_by_user(cls, name, attrs[name])]
         self._record_possible_loss(item, attrs, added_by_user)
 
-    def _exempt_library_state(self, cls: type, reduction: _Reduction) -> None:
-        """Exempt the values that a library's ``__setstate__`` gets from the check for losses.
-
-        For example, statsmodels sets attributes on the data frames in a model. Pickle drops those,
-        but statsmodels sets them again when the model is loaded.
-        """
+        # The values that a library's ``__setstate__`` gets are exempt from the check for losses.
+        # For example, statsmodels sets attributes on the data frames in a model. Pickle drops
+        # those, but statsmodels sets them again when the model is loaded.
         if "__setstate__" in _pickling_overrides(cls) and not is_user_code(cls):
-            for value in _state_dict_of(reduction).values():
+            for value in state.values():
                 self._restored_by_library[id(value)] = value
+
+        if omitted:  # the class's own constructor may be needed to rebuild those attributes
+            return reduction
+        return _bypass_subclass_constructor(cls, reduction)
 
     def _record_possible_loss(self, item: Any, attrs: Mapping[str, Any], names: list[str]) -> None:
         """Have `dump` load a test copy, to see whether these omitted attributes come back."""
@@ -497,17 +473,6 @@ class _LossCheckingPickler(_Pickler):
 
         if names:
             self.possible_losses.append(_PossibleLoss(item, names))
-
-
-def _reduce_sentinel(item: Any, name: GlobalName) -> _Reduction:
-    """Pickle a sentinel such as ``MISSING = object()`` by its name, so that ``is`` still holds."""
-    return _sentinel, (name.module, name.path, type(item).__qualname__, attributes(item))
-
-
-def _is_pickled_completely(cls: type) -> bool:
-    """Return whether a class is an ordinary one, whose objects need no checks for lost data."""
-    is_pure_python = native_base(cls) is object and cls is not object
-    return is_pure_python and not _pickling_overrides(cls) and not _may_save_its_hash(cls)
 
 
 # --- subclasses of standard types -----------------------------------------------------------------
@@ -584,17 +549,12 @@ def _converts_its_contents(cls: type) -> bool:
     if built_in not in _BUILT_INS or not is_user_code(cls):
         return False
 
-    added_names = _names_added_to(built_in, subclass=cls)
+    added_classes = [base for base in cls.__mro__ if base not in built_in.__mro__]
+    added_names = {name for base in added_classes for name in vars(base)}
     has_pickling_method = not added_names.isdisjoint(_PICKLING_METHODS + _NEW_ARGS_METHODS)
     if has_pickling_method or cls in copyreg.dispatch_table:
         return False  # a class that customizes its pickling is trusted to handle the problem
     return not added_names.isdisjoint(_RESTORING_METHODS)
-
-
-def _names_added_to(built_in: type, subclass: type) -> set[str]:
-    """Return the members that a subclass and its bases define on top of a built-in type."""
-    added_classes = [base for base in subclass.__mro__ if base not in built_in.__mro__]
-    return {name for base in added_classes for name in vars(base)}
 
 
 def _reduce_as_built_in(item: Any) -> _Reduction:
@@ -640,12 +600,6 @@ def _refuse_if_owns_resource(cls: type) -> None:
     would_copy_descriptor = uses_default_pickling and "fileno" in definitions(cls)
     if cls is weakref.finalize or would_copy_descriptor:
         raise WouldBeLost("it holds an open file or another resource, which cannot be stored")
-
-
-def _refuse_if_remote_handle(cls: type) -> None:
-    """Raise `WouldBeLost` for a future or the like, which is valid only while its job exists."""
-    if cls.__name__ in _REMOTE_HANDLES and package_of(cls) in REMOTE_EXECUTORS:
-        raise WouldBeLost(f"it holds a {cls.__name__}, which will expire; return its value instead")
 
 
 @lru_cache(MAX_CLASSES)
@@ -773,18 +727,15 @@ def _is_user_attribute_name(cls: type, name: str) -> bool:
         return False  # the class defines it, as it does a cached property
     if name.startswith("_") and not _any_function_assigns(map(vars, user_classes), name):
         return False  # a private name is the library's, unless the user's methods assign it
-    return not _library_assigns(library_classes, name)
+
+    # It is also the library's if a function in the library's classes or their modules assigns it.
+    namespaces: list[Mapping[str, Any]] = [vars(base) for base in library_classes]
+    namespaces += [globals_in(sys.modules.get(module_of(base))) for base in library_classes]
+    return not _any_function_assigns(namespaces, name)
 
 
 def _slots_of(classes: Iterable[type]) -> set[str]:
     return {slot for cls in classes for slot in vars(cls).get("__slots__", ())}
-
-
-def _library_assigns(classes: Sequence[type], attribute: str) -> bool:
-    """Return whether a function in a library's classes, or their modules, assigns an attribute."""
-    namespaces: list[Mapping[str, Any]] = [vars(cls) for cls in classes]
-    namespaces += [globals_in(sys.modules.get(module_of(cls))) for cls in classes]
-    return _any_function_assigns(namespaces, attribute)
 
 
 def _any_function_assigns(namespaces: Iterable[Mapping[str, Any]], attribute: str) -> bool:

@@ -169,7 +169,10 @@ class ResultCodec(ValueCodec):
                 return self._draft_pickle(value, encoded_key)
             if isinstance(error.__cause__, WouldBeLost):
                 raise  # a pickle would have the same problem, so do not suggest one
-            raise _error_suggesting_pickle(error) from error
+
+            # The encoder's message has the form "reason; advice", with advice for `Client.set`.
+            reason, _, _advice = str(error.__cause__).partition(";")
+            raise CannotWrite(f"{reason}; to store it as a signed pickle, {_SET_SECRET}") from error
 
         # Only a pickle imports its modules when it is read. It is also the quicker way to keep an
         # object that occurs twice from coming back as two.
@@ -281,13 +284,6 @@ def _refuse_credentials(dump: pickling.Dump) -> None:
         raise CannotWrite(f"it holds {credential}, {_RETURN_DATA}")
 
 
-def _error_suggesting_pickle(cbor_error: CannotWrite) -> CannotWrite:
-    """Return an error that says why CBOR cannot hold a result, and how to enable pickles."""
-    # The encoder's message has the form "reason; advice", and its advice is meant for `Client.set`.
-    reason, _, _advice = str(cbor_error.__cause__).partition(";")
-    return CannotWrite(f"{reason}; to store it as a signed pickle, {_SET_SECRET}")
-
-
 class _ModulesImportedByCall:
     """The modules that have been imported since the running cached call began.
 
@@ -348,25 +344,17 @@ def _output_file_inputs(dump: pickling.Dump) -> Iterator[Input]:
     """
     from tiercluster.memoize.inputs.outputs import named_outputs  # noqa: PLC0415
 
-    has_changed_during_call = partial(_has_changed_since, _file_time_at_start_of_call())
+    scope = current_scope.get()
+    call_started_at = scope.began_at if scope else time.time()
+    has_changed_during_call = partial(_has_changed_since, call_started_at - CLOCK_LAG_S)
+
     texts = _strings_in(dump.texts)
     local_names = (text for text in texts if may_name_file(text) and not is_remote(text))
     for path in named_outputs(local_names, has_changed_during_call):
-        yield _input_without_hashing(path)
-
-
-def _file_time_at_start_of_call() -> float:
-    """Return the earliest time that a file can show if the running call has written it."""
-    scope = current_scope.get()
-    call_started_at = scope.began_at if scope else time.time()
-    return call_started_at - CLOCK_LAG_S
-
-
-def _input_without_hashing(path: str) -> Input:
-    """Record a file by its size and time, because hashing it here would block an event loop."""
-    # For a directory, `Kind.FILE` hashes nothing, and only checks that it is still a directory.
-    kind = Kind.FILE if os_path.isdir(path) else Kind.SIZE_AND_TIME
-    return DEFAULT_CHECKER.with_current_state(Input(kind, Root.NONE, os.fsencode(path)))
+        # Record a file by its size and time, because hashing it here would block an event loop.
+        # For a directory, `Kind.FILE` hashes nothing, and only checks that it is still a directory.
+        kind = Kind.FILE if os_path.isdir(path) else Kind.SIZE_AND_TIME
+        yield DEFAULT_CHECKER.with_current_state(Input(kind, Root.NONE, os.fsencode(path)))
 
 
 def _strings_in(texts: Iterable[str | bytes]) -> Iterator[str]:

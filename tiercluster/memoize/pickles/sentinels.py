@@ -96,10 +96,8 @@ class SentinelFinder:
             return None  # it extends a built-in type
         if class_named(full_name(cls)) is cls:
             return None  # it is an ordinary class, which can be found by its name
-        return self._find_name_through_creator(cls)
 
-    def _find_name_through_creator(self, cls: type) -> GlobalName | None:
-        """Name a class through an attribute of its own that is a global, and refers back to it."""
+        # Name the class through an attribute of its own that is a global, and refers back to it.
         for creator in vars(cls).values():
             for module, path in self._names_of(creator):
                 is_top_level = "." not in path
