@@ -133,40 +133,28 @@ class Backlog:
 
         while (self.bulk_requests or ready_connections) and self._clock() < deadline:
             if self.bulk_requests:
-                self._serve_oldest_bulk_request()
+                request_id, request = self.bulk_requests.popitem(last=False)
+                self._bulk_bytes -= _memory_of(request)
+                # A read whose connection is clogged is held instead.
+                if not self.defer_if_client_is_behind(request_id.identity, request):
+                    self._serve(request_id.identity, request, self._clock())
 
             # The connections take turns, one read at a time.
             if ready_connections:
                 identity = ready_connections.popleft()
-                may_continue = self._serve_oldest_held_read(identity)
-                if may_continue:
+                if self._is_clogged(identity):
+                    continue
+
+                # Removing the connection and adding it again moves it to the back of the queue.
+                reads = self.held_reads.pop(identity)
+                _, request = reads.popitem(last=False)
+                self._held_bytes -= _memory_of(request)
+                if reads:
+                    self.held_reads[identity] = reads
+
+                self._serve(identity, request, self._clock())
+                if reads:
                     ready_connections.append(identity)
-
-    def _serve_oldest_bulk_request(self) -> None:
-        """Serve the oldest bulk request, or hold it if it is a read whose connection is clogged."""
-        request_id, request = self.bulk_requests.popitem(last=False)
-        self._bulk_bytes -= _memory_of(request)
-
-        if not self.defer_if_client_is_behind(request_id.identity, request):
-            self._serve(request_id.identity, request, self._clock())
-
-    def _serve_oldest_held_read(self, identity: bytes) -> bool:
-        """Serve a connection's oldest held read, unless its client has too many unread answers.
-
-        Return whether a read was served and more are waiting.
-        """
-        if self._is_clogged(identity):
-            return False
-
-        # Removing the connection and adding it again moves it to the back of the queue.
-        reads = self.held_reads.pop(identity)
-        _, request = reads.popitem(last=False)
-        self._held_bytes -= _memory_of(request)
-        if reads:
-            self.held_reads[identity] = reads
-
-        self._serve(identity, request, self._clock())
-        return bool(reads)
 
 
 def _is_bulk(request: Request) -> bool:

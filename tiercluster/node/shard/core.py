@@ -135,35 +135,8 @@ class ShardCore:
         self._jobs = self.engine.jobs
         self._background = self.engine.background
 
-        self._build_components(process_id, now)
-
-        # A turn is one iteration of the event loop.
-        self.has_work = False  # whether anything is left to do at the end of this turn
-        self.next_turn_at = 0.0
-        self._had_background_work = False  # at the end of the previous turn
-        self._has_input_for_jobs = False  # whether this turn has brought a message for a job
-        self._may_exit = False  # when the whole cluster stops, this node waits to be dismissed
-
-        # A longer gap between two events means that the process was paused.
-        self._last_event_at = now
-        self._longest_normal_gap_s = settings.detector.longest_gap_s
-
-        # The timers of the periodic work.
-        self._last_tick_at = 0.0
-        self._last_full_tick_at = 0.0
-        self._next_stats_at = 0.0
-        self._next_tidy_at = 0.0
-        self._next_waiting_notice_at = 0.0
-
-        # What the control worker was last told, so that a change can be recognized.
-        self._reported_serving: ServingState | None = None
-        self._last_actionable_fields: object = None
-
-    def _build_components(self, process_id: str, now: float) -> None:
-        """Build the components that deal with leases and clients, around those of the engine."""
-        settings = self._settings
+        # The components that deal with leases and clients are built around those of the engine.
         engine = self.engine
-
         self._lease = ServingLease(settings.detector)
         self._ownership = SlotOwnership(settings.id, process_id)
         self._heartbeat_schedule = HeartbeatSchedule(settings.detector, now)
@@ -193,6 +166,28 @@ class ShardCore:
             update_gate=self._update_gate,
         )
 
+        # A turn is one iteration of the event loop.
+        self.has_work = False  # whether anything is left to do at the end of this turn
+        self.next_turn_at = 0.0
+        self._had_background_work = False  # at the end of the previous turn
+        self._has_input_for_jobs = False  # whether this turn has brought a message for a job
+        self._may_exit = False  # when the whole cluster stops, this node waits to be dismissed
+
+        # A longer gap between two events means that the process was paused.
+        self._last_event_at = now
+        self._longest_normal_gap_s = settings.detector.longest_gap_s
+
+        # The timers of the periodic work.
+        self._last_tick_at = 0.0
+        self._last_full_tick_at = 0.0
+        self._next_stats_at = 0.0
+        self._next_tidy_at = 0.0
+        self._next_waiting_notice_at = 0.0
+
+        # What the control worker was last told, so that a change can be recognized.
+        self._reported_serving: ServingState | None = None
+        self._last_actionable_fields: object = None
+
     @property
     def is_stopped(self) -> bool:
         """Whether a requested stop is complete.
@@ -210,8 +205,10 @@ class ShardCore:
         """
         idle_s = now - self._last_event_at
         self._last_event_at = now
-        if idle_s > self._longest_normal_gap_s:  # The process was paused.
-            self._extend_timeouts_after_pause(idle_s, now)
+        if idle_s > self._longest_normal_gap_s:
+            # The process was paused. Extend the timeouts, so as not to blame the disk or the peers.
+            self._sender.stalled(now)
+            self._jobs.extend_timeouts(idle_s - self._longest_normal_gap_s)
 
         # Hot path: the frequent events are told by their exact type, which is faster than `match`.
         if type(event) is events.Requested:
@@ -231,19 +228,13 @@ class ShardCore:
             self._has_input_for_jobs = True
             self._handle_other_event(event, now)
 
-        return self._take_effects(now)
-
-    def _take_effects(self, now: float) -> list[Effect]:
-        """Empty the outbox, and return the I/O that the caller must perform.
-
-        The outbox also has items that are meant for the shard itself, such as the answer to a
-        request that had to wait. Those are handled here, and may append further items.
-        """
         # The disk reads that this step has queued are sent together.
         cold_queue = self.engine.cold_queue
         if cold_queue.waiting:
             cold_queue.flush(now)
 
+        # Empty the outbox. Besides I/O, it has items for the shard itself, such as the answer to a
+        # request that had to wait. Those are handled here, and may append further items.
         outbox = self._outbox
         effects = []
         for item in outbox:
@@ -255,11 +246,6 @@ class ShardCore:
         return effects
 
     # --- time -------------------------------------------------------------------------------------
-
-    def _extend_timeouts_after_pause(self, pause_s: float, now: float) -> None:
-        """Extend timeouts after a pause of this process, so as not to blame the disk or peers."""
-        self._sender.stalled(now)
-        self._jobs.extend_timeouts(pause_s - self._longest_normal_gap_s)
 
     def _end_turn(self, turn: events.TurnEnded, now: float) -> None:
         """End a turn (one iteration of the event loop): do the pending work, and plan the next.
@@ -306,9 +292,17 @@ class ShardCore:
         if now >= self._heartbeat_schedule.due:
             self._send_heartbeat(now)
 
+        # Send the shard's counters and its usage by namespace to the control worker.
         if now >= self._next_stats_at:
             self._next_stats_at = now + STATS_PERIOD_S
-            self._report_stats(now)
+            # These two only rise, so the union of the counters takes their current values.
+            self.reports.counters |= Counter(
+                writes_forgotten=self._requests.retries.forgotten,
+                subscribers_refused=self._subscribers.refused,
+            )
+            stats = self.reports.add_counters_to(self.engine.stats(now))
+            stats = replace(stats, usage=self.engine.usage(now))
+            self._outbox.append(ToControl(stats))
 
         # If requests are waiting for work that makes progress, tell their clients not to time out.
         if self._replies.deferred and now >= self._next_waiting_notice_at:
@@ -333,35 +327,18 @@ class ShardCore:
 
         self.engine.replica_reads.use_timeout_multiplier(self._lease.timeout_multiplier)
         self._report_turn(now)
-        self._note_if_previous_owners_stopped(now)
-        self._report_serving(now)
-        self._tell_clients_of_quorum(now)
 
-    def _note_if_previous_owners_stopped(self, now: float) -> None:
-        """Tell the handling of retried writes once the slots' previous owners have stopped.
-
-        Until then, one of those nodes could apply a write without our knowledge.
-        """
+        # Tell the handling of retried writes once the slots' previous owners have stopped. Until
+        # then, one of those nodes could apply a write without our knowledge.
         if now >= self._ownership.old_owners_stopped_at:
             self.engine.replica_state.dedup_window.note_old_owners_stopped(now)
 
-    def _tell_clients_of_quorum(self, now: float) -> None:
-        """Tell the clients if the quorum is lost. A planned stop of the cluster does not count."""
+        self._report_serving(now)
+
+        # Tell the clients if the quorum is lost. A planned stop of the cluster does not count.
         is_planned_stop = self.view.map.is_stopped and self.engine.shutdown.is_begun
         has_lost_quorum = self._lease.has_lost_quorum(now) and not is_planned_stop
         self._subscribers.push_quorum(has_lost_quorum, now)
-
-    def _report_stats(self, now: float) -> None:
-        """Send the shard's counters and its usage by namespace to the control worker."""
-        # These two only rise, so the union of the counters takes their current values.
-        self.reports.counters |= Counter(
-            writes_forgotten=self._requests.retries.forgotten,
-            subscribers_refused=self._subscribers.refused,
-        )
-
-        stats = self.reports.add_counters_to(self.engine.stats(now))
-        stats = replace(stats, usage=self.engine.usage(now))
-        self._outbox.append(ToControl(stats))
 
     def _run_jobs(self, now: float, *, must_run_all: bool) -> None:
         """Advance the background jobs, but only as many as necessary, since clients wait meanwhile.
@@ -454,20 +431,18 @@ class ShardCore:
 
     def _answer_query(self, origin: Origin, request: Request, now: float) -> None:
         """Answer a handshake, or a query for this node's status or the cluster's events."""
-        if isinstance(request.fields, StatusQuery):
-            status = Status.OK
-            result = self._answer_status_query(request.fields, now)
-        else:
+        query = request.fields
+        status = Status.OK
+        result: Result
+        if not isinstance(query, StatusQuery):
             status, result = self.reports.answer(request)
+        elif query.slot is not None:
+            result = encode_slot_status(status_of_slot(self.engine.store, query.slot))
+        elif query.brief:
+            result = self.reports.brief()
+        else:
+            result = self.status(now)
         self._replies.send(origin, status, result, b"", now)
-
-    def _answer_status_query(self, query: StatusQuery, now: float) -> Result:
-        """Return the status of one slot, a brief status of this node, or its full status."""
-        if query.slot is not None:
-            return encode_slot_status(status_of_slot(self.engine.store, query.slot))
-        if query.brief:
-            return self.reports.brief()
-        return self.status(now)
 
     def _answer_heartbeat(self, origin: Origin, request: Request, now: float) -> None:
         """Answer a peer's ping, or its question about which cluster this node belongs to."""
@@ -752,38 +727,10 @@ class ShardCore:
         replication and the disk, and also shows that the shard is alive.
         """
         engine = self.engine
-        report = self._build_turn_report(now)
-
-        # Flag the report as news if anything has changed on which the control worker must act.
-        actionable_fields = _actionable_fields_of(report)
-        report = replace(report, is_news=actionable_fields != self._last_actionable_fields)
-        self._last_actionable_fields = actionable_fields
-
-        self._update_pings(report)
-
-        # Add two facts that only the control worker needs: whether this node, if it is stopping,
-        # had all its entries, and how many entries it has lost for each cause.
-        if engine.store.is_frozen_for_shutdown:
-            report = replace(report, complete_version=engine.shutdown.snapshot.complete_version)
-        losses_by_cause = engine.store.missing.lost
-        if losses_by_cause:
-            report = replace(report, lost=tuple(losses_by_cause.items()))
-        self._outbox.append(ToControl(report))
-
-    def _update_pings(self, report: ShardTurn) -> None:
-        """Update what this node's pings tell the peers about its progress and its entries."""
-        # The peers must know if we have entries that they may lack, but that we cannot offer yet.
-        has_hidden_entries = bool(self.engine.store.ledger_index.suspended_slots)
-        has_suspended = has_hidden_entries or self.engine.returns.has_skipped_entries
-        self._heartbeats.report(report, has_suspended=has_suspended)
-
-    def _build_turn_report(self, now: float) -> ShardTurn:
-        """Collect the facts for the shard's periodic report. `ShardTurn` describes each field."""
-        engine = self.engine
         timeout_multiplier = self._lease.timeout_multiplier
         unreachable_after_s = self._settings.detector.down_after_s * timeout_multiplier
 
-        return ShardTurn(
+        report = ShardTurn(
             at=now,
             withheld=self._heartbeats.reportable_members(now),  # members that get no lease from us
             version=self.view.version,
@@ -801,6 +748,26 @@ class ShardCore:
             progress=self._background.progress.steps,
             keeps_last_copies=engine.keeps_last_copies,
         )
+
+        # Flag the report as news if anything has changed on which the control worker must act.
+        actionable_fields = _actionable_fields_of(report)
+        report = replace(report, is_news=actionable_fields != self._last_actionable_fields)
+        self._last_actionable_fields = actionable_fields
+
+        # Update what this node's pings tell the peers about its progress and its entries.
+        # The peers must know if we have entries that they may lack, but that we cannot offer yet.
+        has_hidden_entries = bool(engine.store.ledger_index.suspended_slots)
+        has_suspended = has_hidden_entries or engine.returns.has_skipped_entries
+        self._heartbeats.report(report, has_suspended=has_suspended)
+
+        # Add two facts that only the control worker needs: whether this node, if it is stopping,
+        # had all its entries, and how many entries it has lost for each cause.
+        if engine.store.is_frozen_for_shutdown:
+            report = replace(report, complete_version=engine.shutdown.snapshot.complete_version)
+        losses_by_cause = engine.store.missing.lost
+        if losses_by_cause:
+            report = replace(report, lost=tuple(losses_by_cause.items()))
+        self._outbox.append(ToControl(report))
 
 
 def _actionable_fields_of(report: ShardTurn) -> object:

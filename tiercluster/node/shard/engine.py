@@ -509,12 +509,6 @@ class ShardEngine:
                 return self.reconciler.handle(fields, now)
             case FindParts() | MovePart() | DropValues():
                 return self.parts.handle(fields, request.body, request.sender, origin, now)
-            case _:
-                return self._handle_upkeep_request(request, now)
-
-    def _handle_upkeep_request(self, request: Request, now: float) -> Answer:
-        """Answer a request about the disk's speed, free space, usage, or an injected fault."""
-        match request.fields:
             case SlownessQuery():
                 return Status.OK, self._slow_disk.answer_peer(now), b""
             case Reclaim(cursor=cursor):

@@ -180,14 +180,23 @@ class ShardLoop:
         )
         self._serve_bulk_until = 0.0 if is_behind else started_at + TURN_S
 
+        # Notice what clients have read, and pause the disk's reads while too much is left. Delaying
+        # new reads is not enough: hundreds may be waiting for the disk already.
         if self._unread_answers.size_bytes or self._are_disk_reads_paused:
-            self._recount_unread_answers(started_at)
+            self._unread_answers.recount(started_at)
+            should_pause = self._unread_answers.is_full
+            if should_pause != self._are_disk_reads_paused:
+                self._are_disk_reads_paused = should_pause
+                core.pause_disk_reads(is_paused=should_pause)
 
         # The chores are the network layer's housekeeping. They cannot use the core's timer, which
         # under full load always falls due and is reset before the next turn begins.
         are_chores_due = started_at >= self._next_chores_at
         if has_messages or are_chores_due or started_at >= core.next_turn_at:
-            self._handle_worker_messages(started_at)
+            # The core gets the wall-clock time, and then the messages of the node's other workers.
+            self._send_wall_time(started_at)
+            for message in self._shell.worker_messages():
+                self._step(message, self._clock())
 
         # Replies come before requests, because they end work and requests begin more.
         for peer in peers:
@@ -218,24 +227,6 @@ class ShardLoop:
 
         if self._reservations.waiting:
             self._reservations.tick(now)
-
-    def _recount_unread_answers(self, now: float) -> None:
-        """Notice what clients have read, and pause the disk's reads while too much is left.
-
-        Delaying new reads is not enough: hundreds may be waiting for the disk already.
-        """
-        self._unread_answers.recount(now)
-
-        should_pause = self._unread_answers.is_full
-        if should_pause != self._are_disk_reads_paused:
-            self._are_disk_reads_paused = should_pause
-            self._core.pause_disk_reads(is_paused=should_pause)
-
-    def _handle_worker_messages(self, now: float) -> None:
-        """Give the core the wall-clock time, and then the messages of the node's other workers."""
-        self._send_wall_time(now)
-        for message in self._shell.worker_messages():
-            self._step(message, self._clock())
 
     def _send_wall_time(self, earlier_reading: float) -> None:
         """Read the wall clock for the core, which keeps track of its offset to the monotonic clock.
@@ -304,16 +295,28 @@ class ShardLoop:
         """Handle a request from the connection ``identity`` now, or else postpone or refuse it."""
         now = self._clock()
 
-        # The request may be meant for another node that had this address before.
+        # Refuse a request that is meant for another node that had this address before. The core
+        # never sees it, so no handler needs to think of it. Serving it would break the leases:
+        # 1. All nodes crash, and n2 comes back at the address that n3 had.
+        # 2. Until n3 has joined again, the map still has it there. So pings to n3 reach n2.
+        # 3. n2 would grant n1 a lease on two links, and one grantor would count as two.
+        # 4. n2 would also grant itself a lease, and then wait forever to hear from itself.
         # Hot path: the first comparison spares most requests the call.
         if request.to != self._view.as_recipient and self._view.is_someone_else(request.to):
-            self._refuse_misdirected(identity, request, now)
+            self._core.reports.count_refused(Status.MISDIRECTED)
+            reason = Refusal(f"another node, {self._view.node}, now answers at its address")
+            misdirected = Intercepted(
+                identity, request.rid, request.kind, Status.MISDIRECTED, reason
+            )
+            self._step(misdirected, now)
             return
 
         if request.kind in sender.checked:  # This kind of request needs a check of rights.
             refusal = self._access.refusal(sender, request.kind, request.fields)
             if refusal is not None:
-                self._refuse_forbidden(identity, request, *refusal, now)
+                status, fields = refusal
+                self._core.reports.count("forbidden")
+                self._step(Intercepted(identity, request.rid, request.kind, status, fields), now)
                 return
             if request.kind in KINDS_WITH_SENDER:
                 request = bind(sender, request)  # Later checks need to know the sender.
@@ -333,45 +336,15 @@ class ShardLoop:
         may_have_to_wait = (
             is_out_of_time or self._unread_answers.size_bytes or self._backlog.held_reads
         )
-        may_postpone = may_have_to_wait and is_within_connection_limit
-        if may_postpone and self._try_to_defer(identity, request, is_out_of_time):
-            return
+        if may_have_to_wait and is_within_connection_limit:
+            backlog = self._backlog
+            may_have_slow_clients = self._unread_answers.size_bytes or backlog.held_reads
+            if may_have_slow_clients and backlog.defer_if_client_is_behind(identity, request):
+                return
+            if is_out_of_time and backlog.queue_if_bulk(identity, request):
+                return
 
         self._step(Requested(identity, request, is_within_connection_limit), now)
-
-    def _refuse_forbidden(
-        self, identity: bytes, request: Request, status: Status, fields: Refusal, now: float
-    ) -> None:
-        """Refuse a request for which its sender lacks the rights."""
-        self._core.reports.count("forbidden")
-        self._step(Intercepted(identity, request.rid, request.kind, status, fields), now)
-
-    def _refuse_misdirected(self, identity: bytes, request: Request, now: float) -> None:
-        """Refuse a request that is meant for the node which had this address before.
-
-        The core never sees such a request, so no handler needs to think of it.
-        """
-        # Serving such requests would break the leases:
-        # 1. All nodes crash, and n2 comes back at the address that n3 had.
-        # 2. Until n3 has joined again, the map still has it there. So pings to n3 reach n2.
-        # 3. n2 would grant n1 a lease on two links, and one grantor would count as two.
-        # 4. n2 would also grant itself a lease, and then wait forever to hear from itself.
-        self._core.reports.count_refused(Status.MISDIRECTED)
-
-        reason = Refusal(f"another node, {self._view.node}, now answers at its address")
-        refusal = Intercepted(identity, request.rid, request.kind, Status.MISDIRECTED, reason)
-        self._step(refusal, now)
-
-    def _try_to_defer(self, identity: bytes, request: Request, is_out_of_time: bool) -> bool:
-        """Queue a slow client's read, or a bulk request for which this iteration has no time left.
-
-        Return False if the request was not queued, so that the caller has to serve it at once.
-        """
-        backlog = self._backlog
-        may_have_slow_clients = self._unread_answers.size_bytes or backlog.held_reads
-        if may_have_slow_clients and backlog.defer_if_client_is_behind(identity, request):
-            return True
-        return is_out_of_time and backlog.queue_if_bulk(identity, request)
 
     # --- callbacks of the backlog and the reservations --------------------------------------------
 

@@ -36,7 +36,6 @@ from tiercluster.cluster.protocol.messages import (
     Reply,
     Request,
     Result,
-    Slow,
     Status,
     Stored,
     Values,
@@ -151,8 +150,15 @@ class Requests:
                 # The record of the first attempt may have expired while that attempt is still
                 # waiting for a disk or a replica. So look among the unanswered requests, too.
                 is_duplicate = self._replies.is_write_deferred(request.client, request.rid)
-            if is_duplicate:
-                self._answer_duplicate(origin, request, now)
+            if is_duplicate:  # Answer it without applying it again.
+                saved_answer = self.retries.answers.answer(request.client, request.rid)
+                if saved_answer is not None:
+                    self._send_saved_answer(origin, saved_answer, now)
+                else:
+                    # The first attempt is still waiting. Its connection may be gone, so both will
+                    # be answered.
+                    self._waiting_duplicates[request.client, request.rid] = origin
+                    self._replies.defer(origin, now)
                 return
 
             # The write's id will be remembered for as long as a retry may arrive.
@@ -174,21 +180,13 @@ class Requests:
         admission = self._gate.check(request, slots, now)
         if admission is not ADMITTED:
             self._refuse_admission(origin, request, admission, now)
-        elif request.prior:
-            self._retry_at_new_owner(origin, request, slots, now)
-        else:
+        elif not request.prior:
             self._apply(origin, request, slots, now)
-
-    def _answer_duplicate(self, origin: Origin, write: Request, now: float) -> None:
-        """Answer a write that has arrived before under the same id, without applying it again."""
-        saved_answer = self.retries.answers.answer(write.client, write.rid)
-        if saved_answer is not None:
-            self._send_saved_answer(origin, saved_answer, now)
-            return
-
-        # The first attempt is still waiting. Its connection may be gone, so both will be answered.
-        self._waiting_duplicates[write.client, write.rid] = origin
-        self._replies.defer(origin, now)
+        # Otherwise this write was first sent to another owner, which may have applied it.
+        elif is_set(request):
+            self._retry_set(origin, request, slots, now)
+        else:
+            self._retry_other_write(origin, request, slots, now)
 
     def _prepare_slow_or_retried_write(
         self, origin: Origin, write: Request, now: float
@@ -199,15 +197,18 @@ class Requests:
             The write with its complete body, or None if it has been refused.
         """
         if write.slow:
-            # A client on a slow link may retry for longer. It does not resend a large value if this
-            # node has kept that value from a refused attempt.
+            # A client on a slow link may retry for longer.
             origin.remembered_until += write.slow.kept_ms / 1000
-            complete_write = self._with_kept_body(write, write.slow)
-            if complete_write is None:
-                text = "the value of the refused request is no longer kept"
-                self._refuse(origin, write, Status.RETRY, text, now, lacks_body=True)
-                return None
-            write = complete_write
+
+            # It does not resend a large value if this node has kept that value from a refused
+            # attempt. Instead, it gives that attempt's id.
+            if write.slow.body_of:
+                body = self._refused_bodies.pop(write.client, write.slow.body_of)
+                if len(body) != write.slow.body_bytes:
+                    text = "the value of the refused request is no longer kept"
+                    self._refuse(origin, write, Status.RETRY, text, now, lacks_body=True)
+                    return None
+                write = replace(write, body=body)
 
         # If we cannot tell whether a retry was applied, say so before any other refusal. Otherwise:
         # 1. An attempt of an INCR is applied, and then forgotten.
@@ -225,20 +226,6 @@ class Requests:
             return None
 
         return write
-
-    def _with_kept_body(self, write: Request, slow: Slow) -> Request | None:
-        """Complete a retried write with the large body that was kept from its refused attempt.
-
-        Instead of resending the body, the client gives that attempt's id in ``slow.body_of``.
-        Return the write unchanged if it gives none, and None if the body is no longer kept.
-        """
-        if not slow.body_of:
-            return write
-
-        body = self._refused_bodies.pop(write.client, slow.body_of)
-        if len(body) != slow.body_bytes:
-            return None
-        return replace(write, body=body)
 
     def _refuse_admission(
         self, origin: Origin, request: Request, admission: Admission, now: float
@@ -290,15 +277,6 @@ class Requests:
             self._replies.defer(origin, now)
         else:
             self._answer_when_safe(origin, answer, now)
-
-    def _retry_at_new_owner(
-        self, origin: Origin, request: Request, slots: Sequence[int], now: float
-    ) -> None:
-        """Handle a write that was first sent to another owner, which may have applied it."""
-        if is_set(request):
-            self._retry_set(origin, request, slots, now)
-        else:
-            self._retry_other_write(origin, request, slots, now)
 
     def _retry_set(
         self, origin: Origin, request: Request, slots: Sequence[int], now: float
@@ -597,17 +575,14 @@ class Requests:
             slot = slot_of(origin.keys[0]) if len(origin.keys) == 1 else None
             saved_answer = SavedAnswer(status, fields, slot, self._engine.replica_state.epoch)
             self.retries.answers.finish(origin.client, origin.rid, saved_answer)
+
+            # Also answer the write's retry, if it arrived on another connection while we waited.
             if self._waiting_duplicates:
-                self._answer_waiting_duplicate(origin, saved_answer, now)
+                duplicate = self._waiting_duplicates.pop((origin.client, origin.rid), None)
+                if duplicate is not None and duplicate.identity != origin.identity:
+                    self._send_saved_answer(duplicate, saved_answer, now)
 
         self._replies.send(origin, status, fields, body, now)
-
-    def _answer_waiting_duplicate(self, origin: Origin, answer: SavedAnswer, now: float) -> None:
-        """Also answer a write's retry, if it arrived on another connection while we waited."""
-        assert origin.client is not None
-        duplicate = self._waiting_duplicates.pop((origin.client, origin.rid), None)
-        if duplicate is not None and duplicate.identity != origin.identity:
-            self._send_saved_answer(duplicate, answer, now)
 
 
 def keys_of(request: Request) -> Sequence[bytes]:

@@ -148,19 +148,34 @@ class Reservations:
 
     def tick(self, now: float) -> None:
         """Give the room that has become free to the oldest calls, and answer overdue requests."""
-        self._release_unneeded(now)
-        self._grant_room(now)
-
-        if now >= self._next_overdue_check_at:
-            self._next_overdue_check_at = now + POLL_INTERVAL_S
-            self._refuse_overdue(now)
-
-    def _release_unneeded(self, now: float) -> None:
-        """Free the room of writes that have been answered, or that no longer seem to be coming."""
+        # Free the room of writes that have been answered, or that no longer seem to be coming.
         for request_id, reservation in list(self._reservations.items()):
             if not self._is_needed(reservation, now):
                 del self._reservations[request_id]
                 self._bytes_by_application[reservation.application] -= reservation.size_bytes
+
+        # Reserve room for waiting clients while there is any, and tell them to go ahead.
+        while self.waiting:
+            next_id = self._next_in_line()
+            if next_id is None:
+                break
+
+            waiter = self.waiting.pop(next_id)
+            self._reservations[next_id] = _Reservation(
+                application=waiter.application, size_bytes=waiter.size_bytes, granted_at=now
+            )
+            self._bytes_by_application[waiter.application] += waiter.size_bytes
+            self._answer(waiter.identity, next_id.rid, waiter.kind, Status.PROCEED)
+
+        # Tell the clients that have waited long enough to ask for room again.
+        if now >= self._next_overdue_check_at:
+            self._next_overdue_check_at = now + POLL_INTERVAL_S
+            overdue_requests = [
+                request_id for request_id, waiter in self.waiting.items() if now >= waiter.answer_by
+            ]
+            for request_id in overdue_requests:
+                waiter = self.waiting.pop(request_id)
+                self._answer(waiter.identity, request_id.rid, waiter.kind, Status.SHED)
 
     def _is_needed(self, reservation: _Reservation, now: float) -> bool:
         """Return whether a reservation's write is being worked on, or may still be on its way."""
@@ -171,20 +186,6 @@ class Reservations:
         # The write may be queued behind other large bodies, so any arrival extends its time.
         quiet_s = now - max(reservation.granted_at, self._last_arrival_at)
         return quiet_s < UNUSED_S and now < reservation.granted_at + MAX_UNUSED_S
-
-    def _grant_room(self, now: float) -> None:
-        """Reserve room for waiting clients while there is any, and tell them to go ahead."""
-        while self.waiting:
-            request_id = self._next_in_line()
-            if request_id is None:
-                return
-
-            waiter = self.waiting.pop(request_id)
-            self._reservations[request_id] = _Reservation(
-                application=waiter.application, size_bytes=waiter.size_bytes, granted_at=now
-            )
-            self._bytes_by_application[waiter.application] += waiter.size_bytes
-            self._answer(waiter.identity, request_id.rid, waiter.kind, Status.PROCEED)
 
     def _next_in_line(self) -> _RoomRequestId | None:
         """Return the oldest call whose application may have more room, if there is one."""
@@ -205,12 +206,3 @@ class Reservations:
         if not began_at_by_request:
             return None
         return min(began_at_by_request, key=lambda request_id: began_at_by_request[request_id])
-
-    def _refuse_overdue(self, now: float) -> None:
-        """Tell the clients that have waited long enough to ask for room again."""
-        overdue_requests = [
-            request_id for request_id, waiter in self.waiting.items() if now >= waiter.answer_by
-        ]
-        for request_id in overdue_requests:
-            waiter = self.waiting.pop(request_id)
-            self._answer(waiter.identity, request_id.rid, waiter.kind, Status.SHED)

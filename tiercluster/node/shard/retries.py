@@ -29,7 +29,7 @@ from __future__ import annotations
 import math
 from array import array
 from collections import OrderedDict, defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import compress
 from typing import NamedTuple
@@ -406,7 +406,20 @@ class Retries:
         if saved_answer is not None and saved_answer.status is not Status.RETRY:
             return _UNKNOWN_AFTER_TAKEOVER
 
-        if self._may_have_missed_attempt(request, slots, now):
+        # Applying the write is unsafe if an earlier owner may have applied it without our knowing.
+        # That is ruled out if we were then a replica of the only node that could have applied it.
+        replica_state = self._replica_state
+        first_sent_at = request.began_ms / 1000
+        if replica_state.dedup_window.would_have_seen(slots, first_sent_at):
+            return None
+
+        # It is also ruled out if the slots started empty here, without any earlier owner's writes.
+        if replica_state.began_empty(slots):
+            return None
+
+        # Otherwise it is possible if this node has taken over a slot recently. Even a write that
+        # was sent after the takeover may have reached an old owner that still had the old tier map.
+        if replica_state.has_changed_recently(slots, now):
             return _UNKNOWN_AFTER_TAKEOVER
         return None
 
@@ -423,25 +436,6 @@ class Retries:
         # A replica rebuilds the answer from the change that it got. The change does not say which
         # kind of request has caused it, so the answer may be of the wrong type.
         return type(saved_answer.fields) is retry.kind.reply
-
-    def _may_have_missed_attempt(self, retry: Request, slots: Sequence[int], now: float) -> bool:
-        """Return whether an earlier owner may have applied this write without this node knowing.
-
-        Applying the write again would then be unsafe: an INCR, for example, could count twice.
-        """
-        # No, if this node was then a replica of the only node that could have applied it.
-        replica_state = self._replica_state
-        first_sent_at = retry.began_ms / 1000
-        if replica_state.dedup_window.would_have_seen(slots, first_sent_at):
-            return False
-
-        # No, if the slots started empty here, because no earlier owner's writes are in them.
-        if replica_state.began_empty(slots):
-            return False
-
-        # Otherwise yes, if this node has taken over a slot recently. Even a write that was sent
-        # after the takeover may have reached an old owner that still had the old tier map.
-        return replica_state.has_changed_recently(slots, now)
 
     def earlier_versions(
         self, request: Request, slots: Sequence[int], now: float
@@ -463,7 +457,12 @@ class Retries:
 
         # For each key's hash, this has the versions that earlier attempts gave the key. Each
         # version maps to the epoch in which this node saw it.
-        writes_by_key_hash = _group_by_key_hash(attempts)
+        writes_by_key_hash: defaultdict[int, dict[int, int]] = defaultdict(dict)
+        for batch in attempts:
+            for key_hash, stored_version in zip(batch.hashes, batch.versions, strict=True):
+                if stored_version > NOT_STORED:
+                    writes_by_key_hash[key_hash][stored_version] = batch.epoch
+
         first_sent_at = request.began_ms / 1000
         versions = []
         for key, slot in zip(keys, slots, strict=True):
@@ -519,7 +518,10 @@ class Retries:
         if not epoch_by_version:
             # No attempt is on record. If we may have missed one, we cannot store the key now,
             # because that could overwrite a later write.
-            return NOT_STORED if self._knows_all_sets_since(first_sent_at, slot) else None
+            dedup_window = self._replica_state.dedup_window
+            has_seen_all = first_sent_at > dedup_window.sees_all_writes_since[slot]
+            has_forgotten_none = first_sent_at > self._newest_forgotten_at
+            return NOT_STORED if has_seen_all and has_forgotten_none else None
 
         # Trust the record of an attempt only if it is no older than the last time that this node
         # may have missed writes to the slot.
@@ -530,47 +532,20 @@ class Retries:
         if valid_versions:
             return min(valid_versions)
 
-        return self._earlier_version_by_entry(key, slot, epoch_by_version.keys(), now)
-
-    def _knows_all_sets_since(self, since: float, slot: int) -> bool:
-        """Return whether this node has seen, and remembers, each SET in a slot since that time."""
-        has_seen_all = since > self._replica_state.dedup_window.sees_all_writes_since[slot]
-        has_forgotten_none = since > self._newest_forgotten_at
-        return has_seen_all and has_forgotten_none
-
-    def _earlier_version_by_entry(
-        self, key: bytes, slot: int, earlier_versions: Collection[int], now: float
-    ) -> int | None:
-        """Tell from a key's current entry what has become of an earlier attempt of a SET.
-
-        That attempt stored the key, with one of ``earlier_versions``. But the slot has been on
-        another node since, which may never have received the value, or may have overwritten it.
-
-        Returns:
-            The entry's version if an earlier attempt of the SET has stored it, NOT_STORED if the
-            entry is older than all attempts, or None if a later write may have replaced the SET.
-        """
+        # The slot has been on another node since, which may never have received the value, or may
+        # have overwritten it. So tell from the key's current entry what has become of the attempt.
         entry = self._engine.store.hot_entry(key, slot, now)
         if entry is None:
             return None
 
-        if entry.version in earlier_versions:
+        if entry.version in epoch_by_version:
             # The entry came back with the slot, so a replica may not have it: replicate it again.
             sender = self._engine.sender
             sender.put(slot, key, entry.version, entry.flags, entry.expires, entry.value)
             return entry.version
 
-        return NOT_STORED if entry.version < min(earlier_versions) else None
-
-
-def _group_by_key_hash(batches: list[_StoredKeys]) -> defaultdict[int, dict[int, int]]:
-    """Return, by each key's hash, the versions that these batches gave it, with their epochs."""
-    writes_by_key_hash: defaultdict[int, dict[int, int]] = defaultdict(dict)
-    for batch in batches:
-        for key_hash, version in zip(batch.hashes, batch.versions, strict=True):
-            if version > NOT_STORED:
-                writes_by_key_hash[key_hash][version] = batch.epoch
-    return writes_by_key_hash
+        # Unless the entry is older than all attempts, a later write may have replaced the SET.
+        return NOT_STORED if entry.version < min(epoch_by_version) else None
 
 
 def is_set(request: Request) -> bool:

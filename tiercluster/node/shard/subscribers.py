@@ -105,12 +105,13 @@ class Subscribers:
 
         # Otherwise send the whole map (base version 0). A node also gets the cluster's events.
         if subscribe.replay:
-            missed_events = self._events_since(subscribe.version)
+            missed_events = tuple(
+                event.encoded
+                for event in self._recent_events
+                if event.map_version > subscribe.version
+            )
             return MapUpdate(0, self._view.encoded_in_full, events=missed_events)
         return self._replies.whole_map()
-
-    def _events_since(self, version: int) -> tuple[bytes, ...]:
-        return tuple(event.encoded for event in self._recent_events if event.map_version > version)
 
     def _changes_since(self, version: int) -> list[MapUpdate]:
         """Return the changes of the tier map after ``version``, for a node that has missed them.
