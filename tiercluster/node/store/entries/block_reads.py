@@ -125,7 +125,14 @@ class BlockReads(Job):
         """
         store = self._store
         running_reads = self._running_reads_like(reading)
-        max_portion_bytes = self._max_portion_bytes(reading)
+
+        # When memory is short, a request still gets its first portion, but only a small one:
+        # hundreds of requests may each hold a portion while they wait for the disk.
+        if self._has_memory or reading.metadata_only:
+            max_portion_bytes = min(BYTES_PER_TURN, reading.max_bytes)
+        else:
+            max_portion_bytes = min(SMALL_PORTION_BYTES, reading.max_bytes)
+
         portion_bytes = 0
         batch: _Batch = {}
         batch_bytes = 0
@@ -170,15 +177,6 @@ class BlockReads(Job):
     def _running_reads_like(self, reading: Reading) -> dict[int, _Readers]:
         """Return the running disk reads whose results this request could use, by address."""
         return self._metadata_reads if reading.metadata_only else self._value_reads
-
-    def _max_portion_bytes(self, reading: Reading) -> int:
-        """Return the size at which the request's next portion ends."""
-        if self._has_memory or reading.metadata_only:
-            return min(BYTES_PER_TURN, reading.max_bytes)
-
-        # When memory is short, a request still gets its first portion, but only a small one:
-        # hundreds of requests may each hold a portion while they wait for the disk.
-        return min(SMALL_PORTION_BYTES, reading.max_bytes)
 
     def _read_from_disk(self, reading: Reading, batch: _Batch, size_bytes: int, now: float) -> None:
         """Queue a batch of one request's entries for the disk, and let other requests share them.

@@ -84,17 +84,24 @@ class BlockWriter(Job):
         if self._log.waits_for_rescue_scan:
             return
 
-        batch = self._choose_batch(excess_bytes)
-        size_bytes = sum([len(block.data) for block in batch])
+        # Choose the blocks for one write: first the queued ones, then the warm tier's oldest.
+        max_bytes = min(MESSAGE_BYTES, self._budget.log_limit_bytes // EVICTION_ZONE_DIVISOR)
+        batch = []
+        size_bytes = 0
+        for block in chain(self._queued_blocks(), self._oldest_warm_blocks(excess_bytes)):
+            batch.append(block)
+            size_bytes += len(block.data)
+            if size_bytes >= max_bytes:
+                break
+
         self._budget.note_write(size_bytes)
         # Check again, because a large write evicts more blocks, so the scan must be further ahead.
         if not batch or self._log.waits_for_rescue_scan:
             return
-        if not self._store.log_waits_for_ledger(now):
-            self._send_batch(batch, size_bytes, now)
+        if self._store.log_waits_for_ledger(now):
+            return
 
-    def _send_batch(self, batch: list[_BlockToWrite], size_bytes: int, now: float) -> None:
-        """Give the blocks the log's next serial numbers, and have the disk write them."""
+        # Give the blocks the log's next serial numbers, and have the disk write them.
         self.blocks_under_way = len(batch)
         first_serial = self._log.reserve(len(batch))
         data_with_serials = tuple(enumerate([block.data for block in batch], first_serial))
@@ -104,18 +111,6 @@ class BlockWriter(Job):
         capacity = max(self._budget.log_limit_bytes, size_bytes + HEADER_BYTES * len(batch))
         on_answer = partial(self._finish_write, batch, first_serial, capacity)
         self._queue.write(data_with_serials, capacity, on_answer, now)
-
-    def _choose_batch(self, excess_bytes: int) -> list[_BlockToWrite]:
-        """Choose the blocks for one write: first the queued ones, then the warm tier's oldest."""
-        max_bytes = min(MESSAGE_BYTES, self._budget.log_limit_bytes // EVICTION_ZONE_DIVISOR)
-        batch = []
-        size_bytes = 0
-        for block in chain(self._queued_blocks(), self._oldest_warm_blocks(excess_bytes)):
-            batch.append(block)
-            size_bytes += len(block.data)
-            if size_bytes >= max_bytes:
-                break
-        return batch
 
     def shrink_log_for_other_data(self, now: float) -> None:
         """Shrink the log if parts or ledger rows need its space.
@@ -202,33 +197,23 @@ class BlockWriter(Job):
         # If the log was emptied after the write was sent, it has moved on past these serials.
         was_store_emptied = first_serial < self._log.oldest_serial
 
-        if isinstance(answer, ColdWritten):
-            if not was_store_emptied:
-                offset = self._log.written_bytes
+        if not isinstance(answer, ColdWritten):
+            self._pause_until = now + RETRY_PAUSE_S
+
+            # A write that has timed out may still be carried out, so count its space too. If not:
+            # 1. The retry puts the same blocks on the disk a second time.
+            # 2. The disk fills up sooner than we expect.
+            # 3. It evicts old blocks before their live entries have been rescued.
+            has_timed_out = isinstance(answer, Failure) and answer.kind is FailureKind.TIMEOUT
+            if has_timed_out and not was_store_emptied:
                 self._count_disk_space(batch, first_serial)
-                self._move_to_log(batch, first_serial, offset)
-                self._record_evictions(answer, capacity, now)
+            return
+        if was_store_emptied:
             return
 
-        self._pause_until = now + RETRY_PAUSE_S
-
-        # A write that has timed out may still be carried out, so count its space too. Otherwise:
-        # 1. The retry puts the same blocks on the disk a second time.
-        # 2. The disk fills up sooner than we expect.
-        # 3. It evicts old blocks before their live entries have been rescued.
-        has_timed_out = isinstance(answer, Failure) and answer.kind is FailureKind.TIMEOUT
-        if has_timed_out and not was_store_emptied:
-            self._count_disk_space(batch, first_serial)
-
-    def _count_disk_space(self, batch: list[_BlockToWrite], first_serial: int) -> None:
-        for serial, block in enumerate(batch, first_serial):
-            self._log.occupy(serial, len(block.data))
-
-    def _move_to_log(self, batch: list[_BlockToWrite], first_serial: int, offset: int) -> None:
-        """Remove written blocks from memory, and enter them in the table of the disk log.
-
-        ``offset`` is the number of bytes that had been written to the log before the batch.
-        """
+        # Remove the written blocks from memory, and enter them in the table of the disk log.
+        offset = self._log.written_bytes  # before this batch
+        self._count_disk_space(batch, first_serial)
         for serial, (number, data, source) in enumerate(batch, first_serial):
             self.bytes_written += len(data)
             if number in source.by_number:  # otherwise it was discarded during the write
@@ -237,8 +222,7 @@ class BlockWriter(Job):
                 self._packed.waiting.note_written(number, offset)
                 self.written += block.live.bit_count()
 
-    def _record_evictions(self, answer: ColdWritten, capacity: int, now: float) -> None:
-        """Account for the old blocks that the disk no longer has after a write."""
+        # Account for the old blocks that the disk no longer has.
         removed_count = self._packed.evict_from_log(answer.oldest)
         self._budget.note_log(answer.size_bytes)
 
@@ -248,6 +232,10 @@ class BlockWriter(Job):
             self._store.record_loss(None, "tier_lost", removed_count)
         else:
             self._store.note_evicted(removed_count, now)
+
+    def _count_disk_space(self, batch: list[_BlockToWrite], first_serial: int) -> None:
+        for serial, block in enumerate(batch, first_serial):
+            self._log.occupy(serial, len(block.data))
 
 
 def _record_trim(store: EntryStore, answer: ColdWritten, end_serial: int, now: float) -> None:

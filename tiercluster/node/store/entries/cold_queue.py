@@ -314,39 +314,37 @@ class ColdQueue(Job):
                 return
             if reads_in_flight and self._bytes_in_flight >= MAX_BYTES_IN_FLIGHT:
                 return
-            self._send_next_batch(now)
 
-    def _send_next_batch(self, now: float) -> None:
-        """Send the first queued read, together with as many of the next as fit in one message."""
-        queue = self._queued_reads
-        first_read = queue.popleft()
-        batch = [first_read]
-        serials = [*first_read.serials]
-        ordinals = [*first_read.ordinals]
-        size_bytes = first_read.size_bytes
+            # Send the first queued read, together with as many of the next as fit in one message.
+            queue = self._queued_reads
+            first_read = queue.popleft()
+            batch = [first_read]
+            serials = [*first_read.serials]
+            ordinals = [*first_read.ordinals]
+            size_bytes = first_read.size_bytes
 
-        while queue and size_bytes < BATCH_BYTES:
-            next_read = queue[0]
-            is_same_kind = next_read.metadata_only == first_read.metadata_only
-            if not is_same_kind or len(serials) + len(next_read.serials) > MAX_BATCH_ENTRIES:
-                break
-            batch.append(queue.popleft())
-            serials += next_read.serials
-            ordinals += next_read.ordinals
-            size_bytes += next_read.size_bytes
+            while queue and size_bytes < BATCH_BYTES:
+                next_read = queue[0]
+                is_same_kind = next_read.metadata_only == first_read.metadata_only
+                if not is_same_kind or len(serials) + len(next_read.serials) > MAX_BATCH_ENTRIES:
+                    break
+                batch.append(queue.popleft())
+                serials += next_read.serials
+                ordinals += next_read.ordinals
+                size_bytes += next_read.size_bytes
 
-        self.waiting -= len(serials)
-        request_id = self._register_command(
-            finish=partial(_deliver_batch, batch),
-            now=now,
-            patience_s=inf,  # each read in the batch has its own timeout
-            kind=_CommandKind.READ,
-            size_bytes=size_bytes,
-        )
-        self._in_flight[request_id].reads = batch
-        self.outbox.cold(
-            ColdRead(request_id, tuple(serials), tuple(ordinals), first_read.metadata_only)
-        )
+            self.waiting -= len(serials)
+            request_id = self._register_command(
+                finish=partial(_deliver_batch, batch),
+                now=now,
+                patience_s=inf,  # each read in the batch has its own timeout
+                kind=_CommandKind.READ,
+                size_bytes=size_bytes,
+            )
+            self._in_flight[request_id].reads = batch
+            self.outbox.cold(
+                ColdRead(request_id, tuple(serials), tuple(ordinals), first_read.metadata_only)
+            )
 
     # --- how the disk is doing --------------------------------------------------------------------
 
@@ -478,42 +476,28 @@ class ColdQueue(Job):
         """Take a hung disk out of service, and time out the commands that have waited too long."""
         tier = self.tier_health.tiers[COLD]
         if tier.is_readable:
-            self._check_for_hung_disk(now)
+            silent_s = now - self.disk.heard_at if self._in_flight else 0.0
+            failure = self.disk.detect_hang(silent_s, self._oldest_untimed_age_s(now))
+            if failure:
+                self.tier_health.trip(COLD, failure, now)
+                for request_id in list(self._in_flight):
+                    self._fail_command(request_id, failure, now)
+
         is_out_of_service = not tier.is_readable
         if is_out_of_service:
             self.disk.forget()  # its recorded activity no longer matters
 
-        if self.tier_health.is_emergency:  # all tiers have failed
-            self._fail_reads_and_writes(now)
+        # If all tiers have failed, fail the reads and writes at once, but not the other commands.
+        if self.tier_health.is_emergency:
+            request_ids = [
+                request_id
+                for request_id, sent in self._in_flight.items()
+                if sent.kind is not _CommandKind.SERVICE
+            ]
+            for request_id in request_ids:
+                self._fail_command(request_id, _OUT_OF_SERVICE, now)
 
-        self._give_up_commands(now, is_out_of_service)
-        if is_out_of_service or not self._should_reads_wait(now):
-            self._give_up_reads(self.silent_s(now), now, is_out_of_service)
-        self.flush(now)  # send the reads that are still queued
-
-    def _fail_reads_and_writes(self, now: float) -> None:
-        """Fail all reads and writes in flight at once, but not the probes and other commands."""
-        request_ids = [
-            request_id
-            for request_id, sent in self._in_flight.items()
-            if sent.kind is not _CommandKind.SERVICE
-        ]
-        for request_id in request_ids:
-            self._fail_command(request_id, _OUT_OF_SERVICE, now)
-
-    def _check_for_hung_disk(self, now: float) -> None:
-        """If the disk counts as hung, take the tier out of service and fail all commands."""
-        silent_s = now - self.disk.heard_at if self._in_flight else 0.0
-        failure = self.disk.detect_hang(silent_s, self._oldest_untimed_age_s(now))
-        if not failure:
-            return
-
-        self.tier_health.trip(COLD, failure, now)
-        for request_id in list(self._in_flight):
-            self._fail_command(request_id, failure, now)
-
-    def _give_up_commands(self, now: float, is_out_of_service: bool) -> None:
-        """Time out the commands that were sent to the disk and have waited too long."""
+        # Time out the commands that were sent to the disk and have waited too long.
         for request_id, sent in list(self._in_flight.items()):
             if not self._has_timed_out(sent, now, is_out_of_service):
                 continue
@@ -528,6 +512,10 @@ class ColdQueue(Job):
             finish, sent.finish = sent.finish, None
             if finish is not None:
                 finish(TIMED_OUT, now)
+
+        if is_out_of_service or not self._should_reads_wait(now):
+            self._give_up_reads(self.silent_s(now), now, is_out_of_service)
+        self.flush(now)  # send the reads that are still queued
 
     def _has_timed_out(self, sent: _SentCommand, now: float, is_out_of_service: bool) -> bool:
         """Return whether to stop waiting for the disk's answer to a command.

@@ -845,17 +845,13 @@ class EntryStore(Job):
                 # the entries that leave the hot tier unread.
                 hot.policy.hit(position)
 
+        # For the quotas, the entries count as recently used, and writes are charged to namespaces.
         if self.accounts:
-            self._charge_to_quotas(batch, is_promotion)
+            keys = zip(batch.keys, batch.slots, strict=True)
+            self.accounts.note_used([hot_index.positions[slot][key] for key, slot in keys])
+            if not is_promotion:
+                self.accounts.charge(batch.keys, batch.values)
         return None
-
-    def _charge_to_quotas(self, batch: Batch, is_promotion: bool) -> None:
-        """Record new hot entries as recently used, and charge writes to their namespaces."""
-        positions = self.hot_index.positions
-        keys = zip(batch.keys, batch.slots, strict=True)
-        self.accounts.note_used([positions[slot][key] for key, slot in keys])
-        if not is_promotion:
-            self.accounts.charge(batch.keys, batch.values)
 
     def set_expiry(self, key: bytes, slot: int, expires: float) -> None:
         """Change the expiry of the key's entry in any tier, even one that is out of service."""

@@ -203,11 +203,8 @@ class Lookup(Job):
         missing_keys = [
             query.keys[index] for index in unresolved_indexes if results[index] is not TRY_LATER
         ]
-        return self._ask_replicas_once(query, missing_keys, now)
-
-    def _ask_replicas_once(self, query: Query, keys: Keys, now: float) -> bool:
-        """Request the keys that no replica has answered yet. Return whether a fetch has begun."""
-        slots_by_key = {key: slot for key, slot in keys if key not in query.from_replicas}
+        # Nor ask again for a key that a replica has answered.
+        slots_by_key = {key: slot for key, slot in missing_keys if key not in query.from_replicas}
         if not slots_by_key:
             return False
         return self.replicas.get(list(slots_by_key.items()), query, self._begin_wait(query), now)
@@ -260,12 +257,10 @@ class Lookup(Job):
 
     def _resume(self, query: Query, wait_number: int, now: float) -> None:
         """Run the query again after a wait, unless a newer wait has replaced that one."""
-        if wait_number == query.wait_count:
-            self._waiting_for_disk.pop(query, None)
-            self._run_again(query, now)
+        if wait_number != query.wait_count:
+            return
+        self._waiting_for_disk.pop(query, None)
 
-    def _run_again(self, query: Query, now: float) -> None:
-        """Run a query again after it has waited, and send its answer if it has one now."""
         origin = query.origin
         if origin:
             refusal = self._refusal_after_wait(query, origin, now)

@@ -140,19 +140,16 @@ class ReadCounts(Job):
 
         if now >= self._next_quiet_check_at:
             if self._is_crowded:
-                self._retire_quiet_namespaces()
+                # Set aside the counters of the namespaces that were not read since the last check.
+                for prefix, total_at_last_check in self._totals.items():
+                    if sum(self._counts[prefix]) == total_at_last_check:
+                        self._retired[prefix] = self._counts.pop(prefix)
+                for prefix in list(self._retired)[:-MAX_RETIRED]:
+                    del self._retired[prefix]
+
             self._totals = {prefix: sum(counts) for prefix, counts in self._counts.items()}
             self._next_quiet_check_at = now + QUIET_S
             self._is_crowded = False
-
-    def _retire_quiet_namespaces(self) -> None:
-        """Set aside the counters of the namespaces that were not read since the last check."""
-        for prefix, total_at_last_check in self._totals.items():
-            if sum(self._counts[prefix]) == total_at_last_check:
-                self._retired[prefix] = self._counts.pop(prefix)
-
-        for prefix in list(self._retired)[:-MAX_RETIRED]:
-            del self._retired[prefix]
 
     def usages(self, now: float) -> tuple[Usage, ...]:
         """Return each namespace's hits, misses and the read rate of its most frequently read key.
@@ -218,15 +215,12 @@ class HotKeys:
                 most_read_half = self._counts.most_common()[: MAX_SAMPLED // 2]
                 self._counts = Counter(dict(most_read_half))
 
-            self._choose_next_gap()
-
-    def _choose_next_gap(self) -> None:
-        """Set the countdown to the next sample at random. Gaps grow with the number of reads."""
-        self._reads += self._gap
-        self._random_state = (self._random_state * _RANDOM_MULTIPLIER) % _RANDOM_MODULUS
-        mean_gap = min(1 + self._reads // READS_PER_GAP_INCREASE, MAX_GAP)
-        self._gap = 1 + self._random_state % (2 * mean_gap - 1)
-        self.reads_until_sample += self._gap
+            # Set the countdown to the next sample at random. Gaps grow with the number of reads.
+            self._reads += self._gap
+            self._random_state = (self._random_state * _RANDOM_MULTIPLIER) % _RANDOM_MODULUS
+            mean_gap = min(1 + self._reads // READS_PER_GAP_INCREASE, MAX_GAP)
+            self._gap = 1 + self._random_state % (2 * mean_gap - 1)
+            self.reads_until_sample += self._gap
 
     def tick(self, now: float) -> None:
         """Start a new sampling window every WINDOW_S, and keep the previous one."""

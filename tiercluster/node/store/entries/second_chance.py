@@ -133,7 +133,12 @@ class SecondChance(Job):
         if self._bytes_to_scan <= 0 or self.is_reading or not self._store.is_disk_writable:
             return
 
-        self._earn_rewrites()
+        # Each entry that has been written earns a fraction of one rewrite. If not all live entries
+        # fit on the disk, this keeps rewrites from crowding out new writes.
+        newly_written = self._writer.written - self._counted_writes
+        self._counted_writes = self._writer.written
+        earned_rewrites = CREDIT_PER_WRITTEN_ENTRY * newly_written
+        self._allowed_rewrites = min(self._allowed_rewrites + earned_rewrites, MAX_CREDIT)
         if self._log.must_evict_live_entries and not self._may_rewrite_on_full_disk:
             return
 
@@ -151,16 +156,6 @@ class SecondChance(Job):
             until=now + DEFAULT_READ_TIMEOUT_S,
             size_bytes=size_bytes,
         )
-
-    def _earn_rewrites(self) -> None:
-        """Allow a fraction of one rewrite for each entry that has been written since the last call.
-
-        If not all live entries fit on the disk, this keeps rewrites from crowding out new writes.
-        """
-        newly_written = self._writer.written - self._counted_writes
-        self._counted_writes = self._writer.written
-        earned_rewrites = CREDIT_PER_WRITTEN_ENTRY * newly_written
-        self._allowed_rewrites = min(self._allowed_rewrites + earned_rewrites, MAX_CREDIT)
 
     @property
     def _may_rewrite_on_full_disk(self) -> bool:

@@ -73,18 +73,13 @@ class ExpirySweep(Job):
             self._tidy_at = now + TIDY_INTERVAL_S
             tidy_large_slots(self._store.hot_index.positions, self._store.hashes.hash_of, now)
 
-        self._sweep_hot_tier(now)
-        self._clean_index(now)
-
-    def _sweep_hot_tier(self, now: float) -> None:
-        """Remove expired entries in steps. The more work a step does, the later the next is due."""
+        # Remove expired entries in steps. The more work a step does, the later the next is due.
         self._next_sweep_at = max(self._next_sweep_at, now - MAX_CATCH_UP_S)
         while now >= self._next_sweep_at:
             checked_count = self.sweep_slot(now)
             self._next_sweep_at += max(MIN_PAUSE_S, checked_count * PAUSE_PER_ENTRY_S)
 
-    def _clean_index(self, now: float) -> None:
-        """Do the due steps of freeing the entries of discarded slots, and then of pruning."""
+        # In the index, free the entries of discarded slots first, and then prune.
         self._next_prune_at = max(self._next_prune_at, now - MAX_CATCH_UP_S)
         while now >= self._next_prune_at:
             cost = self._release_discarded_leaf()
@@ -104,7 +99,13 @@ class ExpirySweep(Job):
         if not self._unswept_keys:  # go on to the next slot
             self._slot = (self._slot + 1) % SLOTS
             self._unswept_keys = list(store.hot_index.positions[self._slot])
-            self._rebuild_stem_filter_if_due()
+
+            # Let walks pass over this slot again, if its keys with their stem have gone.
+            self._visited_slots += 1
+            is_due = self._visited_slots % SLOTS_PER_FILTER_REBUILD == 0
+            if is_due and len(self._unswept_keys) <= KEYS_PER_SWEEP:
+                store.hot_index.stems.rebuild(self._slot, self._unswept_keys)
+
             if not self._unswept_keys:
                 return 0
 
@@ -122,13 +123,6 @@ class ExpirySweep(Job):
                 if was_removed:
                     self.swept += 1
         return len(keys)
-
-    def _rebuild_stem_filter_if_due(self) -> None:
-        """Let walks pass over the current slot again, if its keys with their stem have gone."""
-        self._visited_slots += 1
-        is_due = self._visited_slots % SLOTS_PER_FILTER_REBUILD == 0
-        if is_due and len(self._unswept_keys) <= KEYS_PER_SWEEP:
-            self._store.hot_index.stems.rebuild(self._slot, self._unswept_keys)
 
     def _release_discarded_leaf(self) -> int:
         """Free the space of some entries of discarded slots, by marking them as dead.
@@ -290,7 +284,14 @@ class Purge(Job):
 
         # A whole namespace can be detached from the indexes at once, without reading its keys.
         is_whole_namespace = selector == namespace_of(prefix) and store.may_delete_by_hash
-        detached_leaves = self._detach_namespace(prefix, slots) if is_whole_namespace else []
+        detached_leaves: list[Leaf] = []
+        if is_whole_namespace:
+            # The index is sorted by hash, and the keys of a namespace have adjacent hashes.
+            index = store.packed.index
+            key_hashes = store.hashes.hash_range_of(prefix)
+            for slot in slots:
+                if slot in index.leaves:
+                    detached_leaves += index.cut(slot, key_hashes)
         ledger = store.ledger_index
         detached_rows = ledger.clear(selector, slots, is_whole_namespace) if ledger.is_used else []
 
@@ -306,19 +307,6 @@ class Purge(Job):
         store.note_cleared(selector, slots, version)
         self._start_due_tasks(now)
         return tombstone
-
-    def _detach_namespace(self, prefix: bytes, slots: Sequence[int]) -> list[Leaf]:
-        """Cut a namespace out of the index of compressed entries, and return the cut sections.
-
-        The index is sorted by hash, and the keys of a namespace have adjacent hashes.
-        """
-        index = self._store.packed.index
-        key_hashes = self._store.hashes.hash_range_of(prefix)
-        detached_leaves = []
-        for slot in slots:
-            if slot in index.leaves:
-                detached_leaves += index.cut(slot, key_hashes)
-        return detached_leaves
 
     @property
     def _should_discard_unreadable(self) -> bool:
@@ -369,10 +357,7 @@ class Purge(Job):
                 self._notify_waiters(now)
                 return
 
-        self._read_next_page(scope, task, now)
-
-    def _read_next_page(self, scope: _Scope, task: _PurgeTask, now: float) -> None:
-        """Start reading a task's next page of keys, to remove those that its tombstones hide."""
+        # Read the task's next page of keys, to remove those that its tombstones hide.
         self._is_reading = True
         # For several tombstones, scan their common prefix.
         prefix = task.tombstones[0].prefix if len(task.tombstones) == 1 else scope.prefix
@@ -449,8 +434,19 @@ class Purge(Job):
 
         task.position = listing.end
         self._is_reading = False
+
+        # At the end of the walk, remove its tombstones. Any with unread entries are retried later.
         if listing.end == END_OF_SCAN:
-            self._finish_task(scope, now)
+            task = self._tasks.pop(scope)
+            finished_tombstones = set()
+            for tombstone in task.tombstones:
+                tombstone.end_scan(next_at=now + RESCAN_INTERVAL_S)
+                if task.unreadable_slots.isdisjoint(slots_with(tombstone.prefix)):
+                    finished_tombstones.add(tombstone)
+
+            self._store.tombstones.remove(finished_tombstones)
+            self._start_due_tasks(now)
+
         self._notify_waiters(now)
 
     def _remove_if_hidden(self, record: Record, slot: int, address: int) -> None:
@@ -462,18 +458,6 @@ class Purge(Job):
             store.parts.note_deleted(record.key)
             store.packed.forget(record.key, slot)
             store.ledger_index.forget_paced(record.key, slot)
-
-    def _finish_task(self, scope: _Scope, now: float) -> None:
-        """End a walk, and remove its tombstones. Those with unread entries are retried later."""
-        task = self._tasks.pop(scope)
-        finished_tombstones = set()
-        for tombstone in task.tombstones:
-            tombstone.end_scan(next_at=now + RESCAN_INTERVAL_S)
-            if task.unreadable_slots.isdisjoint(slots_with(tombstone.prefix)):
-                finished_tombstones.add(tombstone)
-
-        self._store.tombstones.remove(finished_tombstones)
-        self._start_due_tasks(now)
 
     def _notify_waiters(self, now: float) -> None:
         """Call each of the callbacks in ``waiting``, once."""

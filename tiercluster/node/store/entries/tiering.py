@@ -533,7 +533,10 @@ class Tiering(Job):
             warm_excess_bytes = self._warm_excess_bytes(WARM_BUFFER_DIVISOR)
             queued_bytes = self._packed.queued_for_disk.size_bytes
             if warm_excess_bytes > 0 or queued_bytes:
-                if self._is_disk_buffer_filling(warm_excess_bytes, queued_bytes):
+                # The node is busy once either of these two buffers is over a quarter full.
+                warm_buffer_bytes = self._packed.warm.capacity // WARM_BUFFER_DIVISOR
+                is_warm_buffer_filling = 4 * warm_excess_bytes > warm_buffer_bytes
+                if is_warm_buffer_filling or 4 * queued_bytes > MAX_QUEUED_FOR_DISK_BYTES:
                     flags |= Pressure.BUSY
                 backlog_bytes += max(0, self._warm_excess_bytes()) + queued_bytes
         elif not self._takes_backfills_without_disk:
@@ -544,15 +547,6 @@ class Tiering(Job):
         if backlog_bytes > self._queue_bytes // FULL_DIVISOR:
             flags |= Pressure.FULL
         return flags
-
-    def _is_disk_buffer_filling(self, warm_excess_bytes: int, queued_bytes: int) -> bool:
-        """Return whether either of the two buffers before the disk is over a quarter full.
-
-        One buffer is a share of the warm tier, and the other is the queue that bypasses that tier.
-        """
-        warm_buffer_bytes = self._packed.warm.capacity // WARM_BUFFER_DIVISOR
-        is_warm_buffer_filling = 4 * warm_excess_bytes > warm_buffer_bytes
-        return is_warm_buffer_filling or 4 * queued_bytes > MAX_QUEUED_FOR_DISK_BYTES
 
     @property
     def _takes_backfills_without_disk(self) -> bool:

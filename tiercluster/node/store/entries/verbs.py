@@ -453,10 +453,15 @@ class Verbs:
             partial_answer.fill(index, outcome if includes_value else outcome._replace(value=b""))
 
             # The collector asks for a value only if a large value depends on that entry, as it does
-            # on its manifest. Such an entry should not be evicted.
+            # on its manifest. Delay the eviction of such an entry.
             is_below_hot_tier = outcome.address != 0
             if is_below_hot_tier and not metadata_only:
-                self._protect_inspected_entry(key, slot, outcome, max_promoted, now)
+                self.store.mark_as_read(outcome.address)
+                tiering = self.tiering
+                if tiering.promoted < max_promoted and tiering.retention.belongs_in_hot(
+                    key, outcome
+                ):
+                    tiering.promote(key, slot, outcome, now)
         return partial_answer.answer(now, MAX_READ_BYTES)
 
     def _may_return(self, key: bytes, slot: int, now: float) -> bool:
@@ -464,15 +469,6 @@ class Verbs:
         if self.store.tier_of(key, slot, now) != GONE:
             return True
         return not key.startswith(_LEASES) and self._change_log.may_return(key, slot)
-
-    def _protect_inspected_entry(
-        self, key: bytes, slot: int, found: Found, max_promoted: int, now: float
-    ) -> None:
-        """Delay the eviction of an inspected entry: mark it as read, and promote it if allowed."""
-        self.store.mark_as_read(found.address)
-        tiering = self.tiering
-        if tiering.promoted < max_promoted and tiering.retention.belongs_in_hot(key, found):
-            tiering.promote(key, slot, found, now)
 
     # --- STORE ------------------------------------------------------------------------------------
 
@@ -584,8 +580,10 @@ class Verbs:
             is_absent = old_entry is None
             # Each tag has a token entry, and a new token invalidates all values with that tag.
             # So do not create a token while the old one may be on an unavailable node or tier.
-            if is_absent and has_fallback_token(key) and self._is_token_away(key, slot, now):
-                continue
+            if is_absent and has_fallback_token(key):
+                is_any_away = self._change_log.is_awaited or self.store.has_entries_out
+                if is_any_away and self._may_return(key, slot, now):
+                    continue
 
             # A cached function's result must not replace an entry on a failing disk.
             would_replace_unreadable = old_entry is _UNREADABLE and is_function_result
@@ -610,27 +608,21 @@ class Verbs:
         if not allowed_indexes:
             return answer(())
 
-        if args.attached_keys:  # further entries, to be stored only together with these
+        # Attached entries are stored only together with their keys. They are written first, so that
+        # the answer waits until the replicas have both.
+        if args.attached_keys:
             for index in allowed_indexes:
-                self._store_attached_entry(args, index, batch.slots[index], now)
+                flags = RAW | (args.flags[index] & ~ENCODING)
+                version = self.store.next_version()
+                record = Record(
+                    args.attached_keys[index], version, flags, args.attached_values[index]
+                )
+                expires = expires_at(args.attached_ttls[index], now)
+                self._put_one(record, batch.slots[index], expires, now)
+
         if len(allowed_indexes) < len(old_entries):
             batch = batch.select(allowed_indexes)
         return self._write(batch, answer, origin, now)
-
-    def _is_token_away(self, key: bytes, slot: int, now: float) -> bool:
-        """Return whether a tag's missing token may exist on an unavailable node or tier."""
-        is_any_away = self._change_log.is_awaited or self.store.has_entries_out
-        return is_any_away and self._may_return(key, slot, now)
-
-    def _store_attached_entry(self, args: Store, index: int, slot: int, now: float) -> None:
-        """Store the extra entry that a request has attached to its key at index ``index``.
-
-        This precedes the write of the key itself, so the answer waits until the replicas have both.
-        """
-        flags = RAW | (args.flags[index] & ~ENCODING)
-        version = self.store.next_version()
-        record = Record(args.attached_keys[index], version, flags, args.attached_values[index])
-        self._put_one(record, slot, expires_at(args.attached_ttls[index], now), now)
 
     # --- what all writes share --------------------------------------------------------------------
 
@@ -791,8 +783,10 @@ class Verbs:
             unreadable_keys = [
                 key for key, entry in zip(keys, entries, strict=True) if entry is _UNREADABLE
             ]
-            if needs_only_existence and self._are_all_in_some_tier(unreadable_keys, now):
-                return change(entries, now)
+            if needs_only_existence:
+                tiers = (self.store.tier_of(key, slot, now) for key, slot in unreadable_keys)
+                if all(tier_index != GONE for tier_index in tiers):
+                    return change(entries, now)
             return RETRY_LATER_ANSWER
 
         store = self.store
@@ -803,9 +797,6 @@ class Verbs:
 
         query = Query(keys, apply_change, origin, deadline_of(origin, now), metadata_only)
         return self.lookup.run(query, now)
-
-    def _are_all_in_some_tier(self, keys: Keys, now: float) -> bool:
-        return all(self.store.tier_of(key, slot, now) != GONE for key, slot in keys)
 
     def _remove(
         self,
@@ -871,18 +862,15 @@ class Verbs:
             for (key, slot), entry in zip(keys, entries, strict=True):
                 if entry is None or expires <= now:
                     self._remove(key, slot)
-                else:
-                    self._set_expiry_everywhere(key, slot, entry.version, expires)
+                    continue
+
+                self.store.set_expiry(key, slot, expires)
+                self._change_log.note_keys((key,), (slot,))
+                if self.sender.has_replicas:
+                    self.sender.touch(slot, key, entry.version, expires)
             return OK, Flags(tuple([entry is not None for entry in entries])), b""
 
         return self._change(keys, set_expiries, origin, now)
-
-    def _set_expiry_everywhere(self, key: bytes, slot: int, version: int, expires: float) -> None:
-        """Change the expiry of an entry, here and on the replicas."""
-        self.store.set_expiry(key, slot, expires)
-        self._change_log.note_keys((key,), (slot,))
-        if self.sender.has_replicas:
-            self.sender.touch(slot, key, version, expires)
 
     def retire(
         self, args: Retire, slots: Sequence[int], origin: Origin, now: float
@@ -919,53 +907,49 @@ class Verbs:
     # --- INCR -------------------------------------------------------------------------------------
 
     def incr(self, args: Incr, slot: int, origin: Origin, now: float) -> Answer | None:
-        """Answer an INCR: look up the counter, and then add the request's delta to it."""
-
-        def increment(entries: list[Found | None], now: float) -> Answer | None:
-            return self._apply_increment(args, slot, entries[0], origin, now)
-
-        return self._change([(args.key, slot)], increment, origin, now, metadata_only=False)
-
-    def _apply_increment(
-        self, args: Incr, slot: int, old_entry: Found | None, origin: Origin, now: float
-    ) -> Answer | None:
-        """Add the delta to a counter's entry, or create the counter, and store the new total.
+        """Answer an INCR: add its delta to the counter, or create the counter, and store the total.
 
         Nothing is stored if the entry is not an integer, if the total would overflow, or if the
         counter is absent and the request gives no initial value.
         """
-        flags = COUNTER_FLAGS | (PERSISTENT if args.persist else 0)
 
-        # A claim is not a value: it only says that a client is computing one.
-        if old_entry is not None and not is_claim(old_entry.value, old_entry.flags):
-            has_integer_encoding = (old_entry.flags & ENCODING) == COUNTER_FLAGS
-            if not has_integer_encoding or not _INTEGER.fullmatch(old_entry.value):
-                return _answer_for_non_integer(old_entry)
-            self.store.hot_index.hit(args.key, slot)
-            total = int(old_entry.value) + args.delta
-            expires = old_entry.expires
-            flags |= old_entry.flags
-        elif args.initial is not None:
-            total = args.initial + args.delta
-            expires = expires_at(args.ttl, now)
-        else:
-            self._remove(args.key, slot)  # a replica or a failed tier may still have a value
-            return _ABSENT
+        def increment(entries: list[Found | None], now: float) -> Answer | None:
+            old_entry = entries[0]
+            flags = COUNTER_FLAGS | (PERSISTENT if args.persist else 0)
 
-        if total not in INT64:
-            return _OVERFLOW
+            # A claim is not a value: it only says that a client is computing one.
+            if old_entry is not None and not is_claim(old_entry.value, old_entry.flags):
+                has_integer_encoding = (old_entry.flags & ENCODING) == COUNTER_FLAGS
+                if not has_integer_encoding or not _INTEGER.fullmatch(old_entry.value):
+                    version = old_entry.version
+                    return OK, Counter(found=True, integer=False, value=0, version=version), b""
+                self.store.hot_index.hit(args.key, slot)
+                total = int(old_entry.value) + args.delta
+                expires = old_entry.expires
+                flags |= old_entry.flags
+            elif args.initial is not None:
+                total = args.initial + args.delta
+                expires = expires_at(args.ttl, now)
+            else:
+                self._remove(args.key, slot)  # a replica or a failed tier may still have a value
+                return _ABSENT
 
-        def answer(versions: Sequence[int]) -> Answer:
-            (stored_version,) = versions
-            if stored_version != NOT_STORED:
-                # Hot path: keywords would slow down every INCR.
-                is_found = is_integer = True
-                return OK, Counter(is_found, is_integer, total, stored_version), b""
-            return _NO_TIER if self.store.tier_health.is_emergency else _COUNTER_NOT_STORED
+            if total not in INT64:
+                return _OVERFLOW
 
-        version = self.store.next_version()
-        record = Record(args.key, version, flags, b"%d" % total)
-        return self._write(Batch.of(record, slot, expires), answer, origin, now)
+            def answer(versions: Sequence[int]) -> Answer:
+                (stored_version,) = versions
+                if stored_version != NOT_STORED:
+                    # Hot path: keywords would slow down every INCR.
+                    is_found = is_integer = True
+                    return OK, Counter(is_found, is_integer, total, stored_version), b""
+                return _NO_TIER if self.store.tier_health.is_emergency else _COUNTER_NOT_STORED
+
+            version = self.store.next_version()
+            record = Record(args.key, version, flags, b"%d" % total)
+            return self._write(Batch.of(record, slot, expires), answer, origin, now)
+
+        return self._change([(args.key, slot)], increment, origin, now, metadata_only=False)
 
     # --- SCAN, DELETE_PREFIX: for the slots that this node owns -----------------------------------
 
@@ -1036,17 +1020,16 @@ class Verbs:
         version = self.store.next_version()
         tombstone = self.purge.clear(args.selector, slots, version, now, application)
 
-        cursor = version  # it is unique, so it can identify this delete in the client's polls
-        self._remember_for_polls(cursor, tombstone)
-        self.sender.clear(args.selector, slots, version)
-        return OK, Count(0, cursor), b""
-
-    def _remember_for_polls(self, cursor: int, tombstone: Tombstone) -> None:
-        """Keep a prefix delete's tombstone under its cursor. Only the newest ones are kept."""
+        # The version is unique, so it can identify this delete in the client's polls. Only the
+        # newest tombstones are kept for those.
+        cursor = version
         self._tombstones_by_cursor[cursor] = tombstone
         if len(self._tombstones_by_cursor) > 2 * MAX_TOMBSTONES:
             oldest_cursor = next(iter(self._tombstones_by_cursor))
             del self._tombstones_by_cursor[oldest_cursor]
+
+        self.sender.clear(args.selector, slots, version)
+        return OK, Count(0, cursor), b""
 
     def _has_room_for_tombstone(self, selector: bytes, slots: list[int], application: int) -> bool:
         """Return False if too many prefix deletes are unfinished, here or on a replica."""
@@ -1188,10 +1171,6 @@ def _describe_entries(entries: list[Found], now: float, *, with_heads: bool) -> 
         for entry, head in zip(entries, heads, strict=True)
     )
     return Peeked(versions, ttls, encodings, heads, sizes)
-
-
-def _answer_for_non_integer(entry: Found) -> Answer:
-    return OK, Counter(found=True, integer=False, value=0, version=entry.version), b""
 
 
 def seconds_left(expires: float, now: float) -> float | None:

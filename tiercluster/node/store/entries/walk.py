@@ -111,7 +111,12 @@ class Walk:
 
         def on_read(now: float) -> None:
             # An entry that could not be read may have moved meanwhile, so choose the page again.
-            failed_addresses = _addresses_worth_retrying(listing)
+            failed_addresses = []
+            for _, address in listing.lower_tiers:
+                result = listing.fetched[address]
+                if not isinstance(result, Record) and result is not TIER_OUT_OF_SERVICE:
+                    failed_addresses.append(address)
+
             listing.attempts_left -= 1
             if failed_addresses and listing.attempts_left:
                 for address in failed_addresses:
@@ -424,7 +429,12 @@ class Walk:
 
         is_for_peers_backfill = not listing.prefix  # clients always give a prefix
         if is_for_peers_backfill:
-            self._note_skipped_by_backfill(listing.unreadable_slots)
+            # Remember to offer the peer later those slots whose entries are in a failed tier.
+            self._store.completeness.note_unshared_entries(
+                slot
+                for slot in listing.unreadable_slots
+                if not self._replicas.has_complete_replica(slot)
+            )
 
         has_become_complete = incomplete_slots and not self._store.completeness.incomplete
         if not has_become_complete:
@@ -439,12 +449,6 @@ class Walk:
             self.keys(listing, then, now)
         else:
             then(None, now)
-
-    def _note_skipped_by_backfill(self, slots: set[int]) -> None:
-        """Remember to offer these slots to a peer later, as their entries are in a failed tier."""
-        self._store.completeness.note_unshared_entries(
-            slot for slot in slots if not self._replicas.has_complete_replica(slot)
-        )
 
     def _slots_to_ask_replicas_for(self, listing: Listing, incomplete_slots: set[int]) -> list[int]:
         """Return the page's slots in which a replica may have keys that were not listed here."""
@@ -497,8 +501,11 @@ class Walk:
         If a tier is out of service and the scan may skip it, its entries are left out, and their
         slots are added to ``listing.unreadable_slots``.
         """
-        if not listing.may_skip_failed_tiers and self._has_entries_in_failed_tier(listing):
-            return None
+        if not listing.may_skip_failed_tiers:
+            if listing.hot_slots and self._store.is_out_of_service(HOT):
+                return None
+            if TIER_OUT_OF_SERVICE in listing.fetched.values():
+                return None
 
         # After a restart, the index of some slots' persistent entries may not be loaded yet.
         may_skip_disk = listing.may_skip_failed_tiers and self._store.is_out_of_service(COLD)
@@ -512,23 +519,7 @@ class Walk:
         if not listing.lower_tiers:
             return hot_keys
 
-        lower_tier_keys = self._existing_lower_tier_keys(listing, now)
-        if lower_tier_keys is None:
-            return None
-        # Remove duplicates, because a persistent entry may be both in the hot tier and on disk.
-        return list(dict.fromkeys(hot_keys + lower_tier_keys))
-
-    def _has_entries_in_failed_tier(self, listing: Listing) -> bool:
-        if listing.hot_slots and self._store.is_out_of_service(HOT):
-            return True
-        return TIER_OUT_OF_SERVICE in listing.fetched.values()
-
-    def _existing_lower_tier_keys(self, listing: Listing, now: float) -> list[bytes] | None:
-        """Return the page's keys from below the hot tier, or None if reading one has failed.
-
-        If an entry's tier is out of service, its slot is added to ``listing.unreadable_slots``.
-        """
-        keys = []
+        lower_tier_keys = []
         for slot, address in listing.lower_tiers:
             record = listing.fetched[address]
             if record is TIER_OUT_OF_SERVICE:
@@ -536,8 +527,10 @@ class Walk:
             elif record is None or isinstance(record, Unknown):
                 return None
             elif record.key.startswith(listing.prefix) and self._is_still_stored(record, slot, now):
-                keys.append(record.key)
-        return keys
+                lower_tier_keys.append(record.key)
+
+        # Remove duplicates, because a persistent entry may be both in the hot tier and on disk.
+        return list(dict.fromkeys(hot_keys + lower_tier_keys))
 
     def _existing_hot_keys(self, listing: Listing, now: float) -> list[bytes]:
         """Return the keys that were in the hot tier when the page was chosen, and still exist.
@@ -570,16 +563,6 @@ class Walk:
         """Return whether some tier still has the record's key, and no prefix delete hides it."""
         is_cleared = self._store.is_hidden_by_tombstone(record.key, slot, record.version)
         return not is_cleared and self._store.tier_of(record.key, slot, now) != GONE
-
-
-def _addresses_worth_retrying(listing: Listing) -> list[int]:
-    """Return the addresses of a page's entries that could not be read, but may be on a retry."""
-    addresses = []
-    for _, address in listing.lower_tiers:
-        result = listing.fetched[address]
-        if not isinstance(result, Record) and result is not TIER_OUT_OF_SERVICE:
-            addresses.append(address)
-    return addresses
 
 
 def _may_have_prefix(keys: Iterable[bytes], prefix: bytes) -> bool:
