@@ -486,42 +486,35 @@ class LedgerTable:
         row = self.find(key, slot)
         row_id = row[0] if row else 0  # no row has the id 0
         old_worth = self.worths.get(row_id)
-        if not old_worth:  # the entry has no row
-            self._note_hits_of_unpersisted(key, hits, is_read=is_read)
+        if not old_worth:
+            # The entry has no row. If it is waiting for one, keep its hit count until then.
+            known_hits = self.unpersisted_keys.get(key)
+            if known_hits is not None:
+                if is_read:
+                    known_hits += 1
+                worth = with_hits(0, max(hits, known_hits))  # limits it to what a row can store
+                self.unpersisted_keys[key] = hits_of_worth(worth)
             return
 
         known_hits = hits_of_worth(old_worth)
         if is_read:
             known_hits += 1
         new_worth = with_hits(old_worth, max(hits, known_hits))
-        if is_read or new_worth != old_worth:
-            self._update_worth(key, row_id, new_worth)
-
-    def _note_hits_of_unpersisted(self, key: bytes, hits: int, *, is_read: bool) -> None:
-        """If the entry is waiting for a row, keep its hit count until it gets one."""
-        known_hits = self.unpersisted_keys.get(key)
-        if known_hits is None:
+        if not is_read and new_worth == old_worth:
             return
 
-        if is_read:
-            known_hits += 1
-        worth = with_hits(0, max(hits, known_hits))  # limits the count to what a row can store
-        self.unpersisted_keys[key] = hits_of_worth(worth)
-
-    def _update_worth(self, key: bytes, row_id: int, worth: int) -> None:
-        """Give a row that was read its new worth (size, cost and hits), and a new priority."""
         # Update the row in memory, and in the queue of new rows if it is still there.
-        self.worths.change(row_id, worth)
-        priority = self._compute_priority(key, self._hashes.hash_of(key), worth)
+        self.worths.change(row_id, new_worth)
+        priority = self._compute_priority(key, self._hashes.hash_of(key), new_worth)
         put = self.pending_rows.get(row_id)
         if put:
-            self.pending_rows[row_id] = put._replace(worth=worth, priority=priority)
+            self.pending_rows[row_id] = put._replace(worth=new_worth, priority=priority)
 
         # Have the next commit update the row on the disk, unless too many updates are queued.
         may_be_on_disk = (row_id & ROW_MASK) <= self.last_sent_row
         pending = self.pending_hit_counts
         if may_be_on_disk and (row_id in pending or len(pending) < MAX_READ_ROWS):
-            pending[row_id] = worth, priority
+            pending[row_id] = new_worth, priority
 
     def _compute_priority(self, key: bytes, key_hash: int, worth: int) -> float:
         """Return the eviction priority for a row that is written or read now."""
@@ -544,7 +537,9 @@ class LedgerTable:
         """
         self.is_used = True
         if len(record.value) > self._budget.largest:
-            self._note_too_large(record.key, slot)
+            self.counts["not_persisted"] += 1
+            if len(self.too_large) < MAX_TOO_LARGE:
+                self.too_large[record.key] = slot
             return False
 
         # The entry needs a new row if its key has none, or only a hidden one that may be outdated.
@@ -569,11 +564,6 @@ class LedgerTable:
                 self._hot_copy_count += 1
             self._hot_copies[slot][row_id] = record.key
         return True
-
-    def _note_too_large(self, key: bytes, slot: int) -> None:
-        self.counts["not_persisted"] += 1
-        if len(self.too_large) < MAX_TOO_LARGE:
-            self.too_large[key] = slot
 
     def _add_row(self, record: Record, slot: int, expires: float) -> int:
         """Add a new row to the index, queue it for the next commit, and return its id."""
@@ -936,7 +926,20 @@ class LedgerTable:
             return hidden_slots
 
         self.forget_hot_copies(hidden_slots)
-        self._cancel_queued_changes(hidden_slots)
+
+        # Cancel the slots' uncommitted new rows and new expiries. They could end up in the commit
+        # that hides the slots. The disk would then treat them as newer than the hiding, and their
+        # rows as current.
+        for row_id, put in list(self.pending_rows.items()):
+            slot = row_id >> ROW_BITS
+            if slot in hidden_slots:
+                self.forget(put.key, slot)
+                self._queue_deletion(row_id)  # in case a prefix delete has cut it from the index
+
+        for row_id, (_, expires) in list(self.pending_expiries.items()):
+            is_deletion = expires is None
+            if row_id >> ROW_BITS in hidden_slots and not is_deletion:
+                del self.pending_expiries[row_id]
 
         for slot in hidden_slots:
             # Drop any plan to restore the rows without asking the owner about each.
@@ -949,23 +952,6 @@ class LedgerTable:
             self.last_hiding_commit = self.next_commit
             self._deferred_count -= len(self.deferred_changes.pop(slot, ()))
         return hidden_slots
-
-    def _cancel_queued_changes(self, slots: set[int]) -> None:
-        """Cancel the uncommitted new rows and new expiries of slots that are being hidden.
-
-        These changes could end up in the commit that hides the slots. The disk would then treat
-        them as newer than the hiding, and their rows as current.
-        """
-        for row_id, put in list(self.pending_rows.items()):
-            slot = row_id >> ROW_BITS
-            if slot in slots:
-                self.forget(put.key, slot)
-                self._queue_deletion(row_id)  # in case a prefix delete has cut it from the index
-
-        for row_id, (_, expires) in list(self.pending_expiries.items()):
-            is_deletion = expires is None
-            if row_id >> ROW_BITS in slots and not is_deletion:
-                del self.pending_expiries[row_id]
 
     def note_awaited(self, commit: int) -> None:
         """Record that another node delays its answers until this commit is on the disk."""
@@ -1092,19 +1078,13 @@ class LedgerTable:
         for slot in loaded_slots:
             suspension = self.suspended_slots[slot]
             if suspension.is_unverifiable:
-                self._note_unverifiable_rows(slot, suspension)
+                # The slot's owner cannot say which keys have changed, so the rows cannot be
+                # trusted. But it is missing entries itself, so they may have been the last copies.
+                leaves = self.index.leaves.get(slot, ())
+                for leaf, position, expires in suspension.unchanged_rows(leaves):
+                    self._note_missing(slot, leaf, position, expires, Loss.UNVERIFIED)
+                    self.has_kept_rows = False
             self._delete_hidden_rows(slot)
-
-    def _note_unverifiable_rows(self, slot: int, suspension: Suspension) -> None:
-        """Record a slot's hidden rows as possibly lost, before they are deleted.
-
-        The slot's owner cannot say which keys have changed, so the rows cannot be trusted. But the
-        owner is missing entries itself, so these rows may have been the last copies.
-        """
-        leaves = self.index.leaves.get(slot, ())
-        for leaf, position, expires in suspension.unchanged_rows(leaves):
-            self._note_missing(slot, leaf, position, expires, Loss.UNVERIFIED)
-            self.has_kept_rows = False
 
     def _delete_hidden_rows(self, slot: int) -> None:
         """End the check of a slot's hidden rows, by deleting those that have not proved current.
@@ -1126,15 +1106,18 @@ class LedgerTable:
 
         # After a large prefix delete, deleting each row would make one huge commit. Instead, mark
         # the whole slot as hidden on the disk, which then removes the rows at its own pace.
-        self._hide_on_disk(slot)
+        self.slots_to_hide[slot] = self.next_commit
+        for _, number, expires in self.index.entries(slot, ALL_KEY_HASHES):
+            if expires != UNCHECKED:  # a row that is visible in memory stays so on the disk
+                self._queue_expiry(_row_id(slot, number), expires)
 
         # A row with a queued change, such as a new expiry, must still be deleted by itself.
         # Otherwise that change would make the row visible again on the disk.
-        rows_with_queued_changes = [
-            (key_hash, number)
-            for key_hash, number in hidden_rows
-            if self._has_queued_change(_row_id(slot, number))
-        ]
+        rows_with_queued_changes = []
+        for key_hash, number in hidden_rows:
+            row_id = _row_id(slot, number)
+            if row_id in self.pending_rows or row_id in self.pending_expiries:
+                rows_with_queued_changes.append((key_hash, number))
         self._delete_rows(slot, rows_with_queued_changes)
 
     def _delete_rows(self, slot: int, rows: Iterable[tuple[int, int]]) -> None:
@@ -1145,16 +1128,6 @@ class LedgerTable:
             may_be_on_disk = self._queue_deletion(row_id)
             if may_be_on_disk:
                 self.removal_pace.note_queued(_max_row_bytes(row_id))
-
-    def _has_queued_change(self, row_id: int) -> bool:
-        return row_id in self.pending_rows or row_id in self.pending_expiries
-
-    def _hide_on_disk(self, slot: int) -> None:
-        """Have the next commit hide all rows of a slot, except those that are visible in memory."""
-        self.slots_to_hide[slot] = self.next_commit
-        for _, number, expires in self.index.entries(slot, ALL_KEY_HASHES):
-            if expires != UNCHECKED:
-                self._queue_expiry(_row_id(slot, number), expires)
 
     # --- the disk's answers -----------------------------------------------------------------------
 

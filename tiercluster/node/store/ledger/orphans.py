@@ -111,8 +111,20 @@ class Orphans(Job):
             return  # wait until this node has its slots, and has loaded all their rows
 
         last_worked_at = self._task.now
-        if now >= last_worked_at + self._pause_s(now):
-            self._read_page(self._next_page(now), now)
+        if now < last_worked_at + self._pause_s(now):
+            return
+
+        # Read a page of rows from the disk, and then retire the orphans among them.
+        page = self._next_page(now)
+        fetched: Fetched = {}
+
+        def on_read(now: float) -> None:
+            self._is_reading = False
+            rows = [row for row in fetched.values() if isinstance(row, Record)]
+            self._task.start(self._retire_orphans(rows), now)
+
+        self._is_reading = True
+        self.block_reads.start(Reading(page, fetched, on_read, now + DEFAULT_READ_TIMEOUT_S), now)
 
     def _pause_s(self, now: float) -> float:
         """Return the seconds to pause before the next page is searched.
@@ -170,18 +182,6 @@ class Orphans(Job):
                 leaves = ledger.find_manifests_and_namespace(catalog_hashes, slot, key_hashes)
                 for candidates in leaves:
                     yield slot, candidates
-
-    def _read_page(self, page: list[NeedsFetch], now: float) -> None:
-        """Read a page of rows from the disk, and then retire the orphans among them."""
-        fetched: Fetched = {}
-
-        def on_read(now: float) -> None:
-            self._is_reading = False
-            rows = [row for row in fetched.values() if isinstance(row, Record)]
-            self._task.start(self._retire_orphans(rows), now)
-
-        self._is_reading = True
-        self.block_reads.start(Reading(page, fetched, on_read, now + DEFAULT_READ_TIMEOUT_S), now)
 
     # --- judging ----------------------------------------------------------------------------------
 

@@ -24,7 +24,7 @@ from tiercluster.node.store.entries.entry_store import EntryStore, Fetched, Need
 from tiercluster.node.store.tiers.entry import UNCHECKED
 from tiercluster.operations.selectors import prefix_of
 
-from .suspended import ChangedKeys, Suspension
+from .suspended import Suspension
 
 ROWS_PER_TURN = 8192  # restored in one turn, and the rest of their slot
 
@@ -68,7 +68,19 @@ class Restorer(Job):
             # To tell whether a prefix delete has removed a row, its key must first be read.
             unread_rows = self._find_unread_rows(suspension)
             if unread_rows:
-                self._read_keys(unread_rows, now)
+                fetched = Fetched()
+                on_read = partial(self._store_heads, fetched)
+                self._is_reading = True
+                self._reads.start(
+                    Reading(
+                        unread_rows,
+                        fetched,
+                        on_read,
+                        now + DEFAULT_READ_TIMEOUT_S,
+                        metadata_only=True,
+                    ),
+                    now,
+                )
                 return
 
             restored_rows += suspension.hidden_row_count
@@ -101,21 +113,17 @@ class Restorer(Job):
         which rows match, because it has only hashes of keys. But a hash does show the namespace, so
         only the keys in the namespaces of such deletes have to be read.
         """
-        unread_rows = (
-            NeedsFetch(self._slot, address)
-            for namespace_hashes in self._namespaces_with_prefix_deletes(suspension)
-            for address in self._hidden_addresses(namespace_hashes)
-            if address not in self._heads_by_address
-        )
-        return list(islice(unread_rows, ENTRIES_PER_TURN))
-
-    def _namespaces_with_prefix_deletes(self, suspension: Suspension) -> list[range]:
-        """Return the range of key hashes of each namespace in which a prefix delete was missed."""
         hash_ranges = [
             self._store.hashes.hash_range_of(prefix_of(selector))
             for selector in suspension.changed.prefixes
         ]
-        return list(dict.fromkeys(hash_ranges))  # without duplicates
+        unread_rows = (
+            NeedsFetch(self._slot, address)
+            for namespace_hashes in dict.fromkeys(hash_ranges)  # without duplicates
+            for address in self._hidden_addresses(namespace_hashes)
+            if address not in self._heads_by_address
+        )
+        return list(islice(unread_rows, ENTRIES_PER_TURN))
 
     def _hidden_addresses(self, key_hashes: range) -> Iterator[int]:
         """Yield the addresses of the current slot's hidden rows, within a range of key hashes."""
@@ -123,15 +131,6 @@ class Restorer(Job):
         for _, address, expires in rows:
             if expires == UNCHECKED:  # the special expiry that hides a row
                 yield address
-
-    def _read_keys(self, rows: list[NeedsFetch], now: float) -> None:
-        """Start to read the heads (keys and versions) of these rows from the disk."""
-        fetched = Fetched()
-        on_read = partial(self._store_heads, fetched)
-        self._is_reading = True
-        self._reads.start(
-            Reading(rows, fetched, on_read, now + DEFAULT_READ_TIMEOUT_S, metadata_only=True), now
-        )
 
     def _store_heads(self, fetched: Fetched, now: float) -> None:
         """Remember the heads that were read. Rows without a definite result will be read again."""
@@ -144,7 +143,17 @@ class Restorer(Job):
         """Finish the current slot: unhide its unchanged rows, and delete all other hidden rows."""
         # This node may have missed prefix deletes. Find the rows that they have certainly removed,
         # and the rows for which that cannot be verified.
-        deleted, unverifiable = self._match_prefix_deletes(suspension.changed)
+        changed = suspension.changed
+        deleted = []
+        unverifiable = []
+        for address, head in self._heads_by_address.items():
+            if not isinstance(head, Record):  # the row's key could not be read
+                unverifiable.append(address)
+            elif changed.is_certainly_deleted(head.key, head.version):
+                deleted.append(address)
+            elif changed.may_be_deleted(head.key, head.version):
+                unverifiable.append(address)
+
         self._ledger_index.unhide_unchanged_rows(
             self._slot, deleted_addresses=deleted, unverifiable_addresses=unverifiable
         )
@@ -157,21 +166,3 @@ class Restorer(Job):
         # The other nodes may never have received the restored rows, so offer those to them.
         if suspension.hidden:
             self._completeness.note_unshared_entries(slots)
-
-    def _match_prefix_deletes(self, changed: ChangedKeys) -> tuple[list[int], list[int]]:
-        """Compare the keys that were read from the disk with the prefix deletes that we missed.
-
-        Returns:
-            The addresses of the rows that were certainly deleted, and of those for which it is
-            impossible to tell.
-        """
-        deleted_addresses = []
-        unverifiable_addresses = []
-        for address, head in self._heads_by_address.items():
-            if not isinstance(head, Record):  # the row's key could not be read
-                unverifiable_addresses.append(address)
-            elif changed.is_certainly_deleted(head.key, head.version):
-                deleted_addresses.append(address)
-            elif changed.may_be_deleted(head.key, head.version):
-                unverifiable_addresses.append(address)
-        return deleted_addresses, unverifiable_addresses

@@ -227,7 +227,13 @@ class Suspension:
             deleted_numbers: The rows under a deleted prefix. They get the expiry UNCHECKED, which
                 keeps them hidden.
         """
-        saved_expiries = self._saved_expiries(except_for=deleted_numbers)
+        # A location has the row's number in its low bits.
+        saved_expiries = {
+            location: expires
+            for locations, expiries in self.hidden
+            for location, expires in zip(locations, expiries, strict=True)
+            if expires != UNCHECKED and location & ROW_MASK not in deleted_numbers
+        }
         changed_fingerprints = set(self.changed.keys)
 
         for leaf in leaves:
@@ -238,15 +244,3 @@ class Suspension:
                 second_hash = location >> ADDRESS_BITS  # stored above the row's number
                 if fingerprint(key_hash, second_hash) not in changed_fingerprints:
                     yield leaf, position, saved_expiries.get(location, UNCHECKED)
-
-    def _saved_expiries(self, except_for: Container[int]) -> dict[int, float]:
-        """Return the expiries that the rows had when they were hidden, by each row's location.
-
-        A location has the row's number in its low bits. The numbers in ``except_for`` are left out.
-        """
-        return {
-            location: expires
-            for locations, expiries in self.hidden
-            for location, expires in zip(locations, expiries, strict=True)
-            if expires != UNCHECKED and location & ROW_MASK not in except_for
-        }

@@ -62,7 +62,6 @@ from tiercluster.node.store.entries.cold_queue import SYNC_ALLOWANCE_S, ColdQueu
 from tiercluster.node.store.entries.entry_store import (
     REPLICA_EXPIRY_GRACE_S,
     EntryStore,
-    Found,
     Keys,
     Unknown,
 )
@@ -343,16 +342,6 @@ class LedgerWriter(Job):
             or self._table.discarded_rows is not None
         )
 
-    def _should_count_disk_as_late(self, now: float) -> bool:
-        """Return whether to treat the ledger as failing, although its disk has not failed.
-
-        New persistent entries then stay in memory, where a crash would lose them. So if no other
-        disk would have them, an overdue commit is awaited while the disk is busy.
-        """
-        disk = self.cold_queue.disk
-        is_overdue = now >= self._overdue_at and (disk.is_idle(now) or not disk.has_last_copies)
-        return is_overdue or self.cold_queue.is_silent(now)
-
     @property
     def version_to_invalidate(self) -> int:
         """The version under which to ask the cluster to invalidate this node's ledger; 0 for none.
@@ -593,13 +582,41 @@ class LedgerWriter(Job):
     def tick(self, now: float) -> None:
         """Release the answers that need not wait any longer, and give the disk its next command."""
         table = self._table
-        self._is_disk_too_late = self._should_count_disk_as_late(now)
+
+        # A late disk makes the ledger count as failing. New persistent entries then stay in memory,
+        # where a crash would lose them. So if no other disk would have them, an overdue commit is
+        # awaited while the disk is busy.
+        disk = self.cold_queue.disk
+        is_overdue = now >= self._overdue_at and (disk.is_idle(now) or not disk.has_last_copies)
+        self._is_disk_too_late = is_overdue or self.cold_queue.is_silent(now)
 
         # The ledger is used once any node of the cluster has persistent entries.
         if self.view.map.has_ledgers:
             table.begin_use()
+
+        # Keep the ledger's in-memory bookkeeping within bounds.
         if table.is_used:
-            self._enforce_limits()
+            # After a restart, changes to a slot are buffered until its index is loaded from the
+            # disk. If the buffer overflows, give up the rows of those slots.
+            if table.has_too_many_deferred_changes:
+                self.store.discard_unloaded_slots(list(table.deferred_changes))
+
+            are_row_numbers_used_up = table.last_row > MAX_ROW_NUMBER
+            if are_row_numbers_used_up:  # start a new ledger
+                self.store.record_loss(None, "tier_lost", table.count)
+                self.store.abandon_ledger()
+                table.renumber_rows()
+
+            # Forget the changes that wait for a commit, if no restart would trust the ledger.
+            is_waiting_for_commit = (
+                table.discarded_rows
+                or table.dirty_keys
+                or table.cleared_selectors
+                or table.awaited_commit > table.durable_commit
+            )
+            if is_waiting_for_commit and not self._rules.is_trusted:
+                table.note_invalidated()
+                self.on_settled()
 
         may_use_disk = not (self.is_starting() or self._is_stopped)
         table.set_open(is_open=may_use_disk and self._rules.takes_rows)
@@ -633,7 +650,12 @@ class LedgerWriter(Job):
         is_disk_readable = self.store.tier_health.tiers[COLD].is_readable
         may_load = bool(table.unloaded_slots) and is_disk_readable
 
-        if self._may_commit(now):
+        # A disk that takes no writes because it is full still needs a commit, in order to evict.
+        must_evict = self._budget.excess_bytes > 0 and self._is_too_large(now)
+        can_disk_commit = COLD in self.store.tier_health.writable or must_evict
+
+        # A commit without the deferred changes would declare outdated rows to be current.
+        if can_disk_commit and not table.deferred_changes:
             must_load_first = may_load and self._should_load_first
             if not must_load_first and self._is_commit_due(now):
                 self._commit(now)
@@ -644,15 +666,6 @@ class LedgerWriter(Job):
         is_load_awaited = table.deferred_changes or table.wanted_slots
         if may_load and (is_load_awaited or not is_stopping):
             self._load(now)
-
-    def _may_commit(self, now: float) -> bool:
-        """Return whether the disk can take a commit, and the commit would be complete."""
-        # A disk that takes no writes because it is full still needs a commit, in order to evict.
-        must_evict = self._budget.excess_bytes > 0 and self._is_too_large(now)
-        can_disk_commit = COLD in self.store.tier_health.writable or must_evict
-
-        # A commit without the deferred changes would declare outdated rows to be current.
-        return can_disk_commit and not self._table.deferred_changes
 
     @property
     def _should_load_first(self) -> bool:
@@ -665,31 +678,6 @@ class LedgerWriter(Job):
             self._rules.is_trusted or self._held_answers or self.store.is_frozen_for_shutdown
         )
         return bool(self._table.wanted_slots) or not is_commit_needed
-
-    def _enforce_limits(self) -> None:
-        """Keep the ledger's in-memory bookkeeping within bounds."""
-        table = self._table
-        # After a restart, changes to a slot are buffered until its index is loaded from the disk.
-        # If the buffer overflows, give up the rows of those slots.
-        if table.has_too_many_deferred_changes:
-            self.store.discard_unloaded_slots(list(table.deferred_changes))
-
-        are_row_numbers_used_up = table.last_row > MAX_ROW_NUMBER
-        if are_row_numbers_used_up:  # start a new ledger
-            self.store.record_loss(None, "tier_lost", table.count)
-            self.store.abandon_ledger()
-            table.renumber_rows()
-
-        # Forget the changes that wait for a commit, if no restart would trust the ledger.
-        is_waiting_for_commit = (
-            table.discarded_rows
-            or table.dirty_keys
-            or table.cleared_selectors
-            or table.awaited_commit > table.durable_commit
-        )
-        if is_waiting_for_commit and not self._rules.is_trusted:
-            table.note_invalidated()
-            self.on_settled()
 
     def _is_commit_due(self, now: float) -> bool:
         """Return whether to send a commit now, or to go on collecting changes."""
@@ -803,38 +791,19 @@ class LedgerWriter(Job):
         return min(self._budget.limit // share + 1, 2 * MAX_PENDING_BYTES)
 
     def _commit(self, now: float) -> None:
-        """Send the queued changes to the disk process, as one transaction."""
-        table = self._table
-        if not self._exists_on_disk:
-            self.store.parts.begin_records()  # a new ledger must list all files of large values
-        self.before_commit()
-        commit = self._build_commit(now)
-
-        is_too_large = self._budget.ledger_bytes + table.pending_bytes > commit.max_bytes
-        may_evict = is_too_large or bool(commit.rows_to_evict_first)
-        table.note_commit_sent(read_count=len(commit.read), may_evict=may_evict)
-        self._sent_at = now
-        self._wall_offset_s = self.wall.offset_s
-
-        # A large commit gets more time before it counts as overdue.
-        data, values = commit.encode()
-        row_count = len(commit.puts) + len(commit.expiries) + len(commit.read)
-        size_bytes = len(data) + sum(len(value) for value in values)
-        extra_time_s = row_count * EXTRA_TIME_PER_ROW_S + size_bytes / SLOWEST_BYTES_PER_S
-
-        command = partial(ColdCommit, data=data, values=values)
-        self._send(command, now, commit_number=commit.number, extra_time_s=extra_time_s)
-
-    def _build_commit(self, now: float) -> Commit:
-        """Collect the queued changes in a `Commit`, which the disk applies as one transaction.
+        """Send the queued changes to the disk process, as one transaction.
 
         The same transaction removes expired rows, and evicts rows if the ledger is too large.
         """
         table = self._table
+        if not self._exists_on_disk:
+            self.store.parts.begin_records()  # a new ledger must list all files of large values
+        self.before_commit()
+
         parts = self.store.parts
         ranking = self._budget.ranking
         puts = table.next_puts(self._max_put_bytes, table.max_rows)
-        return Commit(
+        commit = Commit(
             number=table.next_commit,
             is_new=not self._exists_on_disk,
             is_retry=table.next_commit > table.durable_commit + 1,  # the last one was not confirmed
@@ -864,6 +833,21 @@ class LedgerWriter(Job):
             max_swept_bytes=self._allot_sweep_bytes(now),
             removals=(table.removal_pace.rows, table.removal_pace.size_bytes),
         )
+
+        is_too_large = self._budget.ledger_bytes + table.pending_bytes > commit.max_bytes
+        may_evict = is_too_large or bool(commit.rows_to_evict_first)
+        table.note_commit_sent(read_count=len(commit.read), may_evict=may_evict)
+        self._sent_at = now
+        self._wall_offset_s = self.wall.offset_s
+
+        # A large commit gets more time before it counts as overdue.
+        data, values = commit.encode()
+        row_count = len(commit.puts) + len(commit.expiries) + len(commit.read)
+        size_bytes = len(data) + sum(len(value) for value in values)
+        extra_time_s = row_count * EXTRA_TIME_PER_ROW_S + size_bytes / SLOWEST_BYTES_PER_S
+
+        command = partial(ColdCommit, data=data, values=values)
+        self._send(command, now, commit_number=commit.number, extra_time_s=extra_time_s)
 
     def _allot_sweep_bytes(self, now: float) -> int | None:
         """Return how many bytes of outdated rows the next commit may delete; None for no limit.
@@ -1051,7 +1035,12 @@ class LedgerWriter(Job):
         store.hot_index.remove(key_in_hot, slot)
         store.note_evicted(1, now, (slot,))
 
-        if not is_live or not self._is_key_intact(key, key_hash, slot):
+        if not is_live:
+            return False
+
+        # The key was read from the disk, so it may be damaged.
+        is_key_intact = bool(key) and store.hashes.hash_of(key) == key_hash and slot_of(key) == slot
+        if not is_key_intact:
             return False
 
         # Have the loss check find out later whether another node still has the entry. A manifest is
@@ -1060,10 +1049,6 @@ class LedgerWriter(Job):
         if not is_manifest and not is_extra_copy:
             store.missing.note_evicted(key, worth, expires, now)
         return True
-
-    def _is_key_intact(self, key: bytes, key_hash: int, slot: int) -> bool:
-        """Return whether a key that was read from the disk has the expected hash and slot."""
-        return bool(key) and self.store.hashes.hash_of(key) == key_hash and slot_of(key) == slot
 
     def _keep_hot_copy(self, key: bytes, position: int, is_extra_copy: bool) -> bool:
         """Keep an entry in the hot tier although its row was evicted, if there is reason to.
@@ -1145,8 +1130,22 @@ class LedgerWriter(Job):
             hits = waiting_keys.pop(key)
             if isinstance(outcome, Unknown):  # it could not be read, so it goes back into the queue
                 waiting_keys[key] = hits
-            elif outcome is not None and outcome.flags & PERSISTENT:
-                self._move_to_ledger(key, slot, outcome, hits, now)
+                continue
+            if outcome is None or not outcome.flags & PERSISTENT:
+                continue
+
+            if self._has_backlog:  # catching up after an outage is throttled
+                self._unpersisted_throttle.spend(
+                    estimate_work_s(len(outcome.value), entries=1), now
+                )
+
+            is_in_hot = outcome.tier_index == HOT
+            was_accepted = self._table.persist(
+                outcome.record(key), slot, outcome.expires, is_in_hot
+            )
+            if was_accepted:
+                self.store.packed.forget(key, slot)  # its compressed copy is no longer needed
+            self._table.note_hits(key, slot, hits)
 
         if not waiting_keys:
             self._has_backlog = False
@@ -1154,14 +1153,3 @@ class LedgerWriter(Job):
         are_all_still_waiting = all(key in waiting_keys for key, _ in keys)
         if are_all_still_waiting:  # pause before the next attempt
             self._fetch_at = now + PAUSE_S
-
-    def _move_to_ledger(self, key: bytes, slot: int, entry: Found, hits: int, now: float) -> None:
-        """Give a row to a persistent entry that was waiting in another tier, with its ``hits``."""
-        if self._has_backlog:  # catching up after an outage is throttled
-            self._unpersisted_throttle.spend(estimate_work_s(len(entry.value), entries=1), now)
-
-        is_in_hot = entry.tier_index == HOT
-        was_accepted = self._table.persist(entry.record(key), slot, entry.expires, is_in_hot)
-        if was_accepted:
-            self.store.packed.forget(key, slot)  # its compressed copy is no longer needed
-        self._table.note_hits(key, slot, hits)
