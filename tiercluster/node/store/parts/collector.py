@@ -131,17 +131,14 @@ class Collector:
             self._last_change_count = table.change_count
             self._changed_at = now
 
-        last_round_at = self._routine_task.now
-        is_round_due = now >= last_round_at + self._pause_between_rounds_s(now)
-        if is_round_due and self._routine_task.is_idle and table.values:
-            self._routine_task.start(self._run_routine_round(), now)
-
-    def _pause_between_rounds_s(self, now: float) -> float:
-        """Return the pause, which is shorter after recent changes or a sample with much garbage."""
+        # Rounds follow faster after recent changes, or after a sample with much garbage.
         has_changed_recently = now < self._changed_at + BUSY_PERIOD_S
         pause_s = BUSY_PAUSE_S if has_changed_recently else QUIET_PAUSE_S
         speedup = 1 + int(CLEAN_SAMPLE_DIVISOR * self._garbage_fraction)
-        return pause_s / speedup
+        last_round_at = self._routine_task.now
+        is_round_due = now >= last_round_at + pause_s / speedup
+        if is_round_due and self._routine_task.is_idle and table.values:
+            self._routine_task.start(self._run_routine_round(), now)
 
     def collect_until_clean(self, since: float, now: float) -> bool:
         """Start an urgent round if needed, and return whether the garbage is gone.
@@ -189,7 +186,22 @@ class Collector:
         ]
         for value in live_values:
             self.replicator.recheck(value)
-        yield from self._end_values_with_lost_parts(sampled_parts)
+
+        # A value is lost if no node has one of its parts.
+        lost_parts = yield from self.find_parts_on_no_node(
+            sampled_parts, (PartState.ABSENT, PartState.NO_DISK)
+        )
+        for part in lost_parts:
+            lost_value = self.table.values.get(part.id)
+            if lost_value is None:  # this node's own parts were removed meanwhile; see `losses.py`
+                continue
+
+            # Report the loss of a valuable value, unless it was evicted or deleted on purpose.
+            is_expected = lost_value.was_evicted or lost_value in self.table.dead_values
+            if lost_value.is_valuable and not is_expected:
+                cause = self.missing.parts.get(part, Loss.HOLDERS_GONE)
+                self.missing.count_loss(cause)
+            self.mark_dead(part.id, "large_values_lost")
 
     def _run_round(self, sample: list[LargeValue]) -> Steps[dict[LargeValue, Manifest]]:
         """Look for garbage among the suspicious values, and in a sample of all others.
@@ -208,17 +220,11 @@ class Collector:
         # These values have been checked now, so take them off the queue of deleted keys.
         for value in likely_garbage:
             self.table.deleted_values.pop(value, None)
-        if sample:
-            self._record_sample(sample)
-        return live_values
+        if not sample:
+            return live_values
 
-    def _record_sample(self, sample: list[LargeValue]) -> None:
-        """Measure the share of garbage in a sample that was just checked.
-
-        If the share is small, the whole disk is assumed to have little garbage until enough parts
-        have been added or removed. Until then, a writer that needs space does not wait for a new
-        sample.
-        """
+        # Measure the sample's share of garbage. If it is small, the whole disk is assumed to have
+        # little, and for a while a writer that needs space does not wait for a new sample.
         table = self.table
         garbage_bytes = sum([value.size_bytes for value in sample if value in table.dead_values])
         sample_bytes = sum([value.size_bytes for value in sample])
@@ -233,6 +239,7 @@ class Collector:
             self._sample_valid_until_change = table.change_count + allowed_changes
         else:
             self._sample_valid_until_change = 0
+        return live_values
 
     def _newest_uploads(self) -> Iterator[LargeValue]:
         return islice(reversed(self.table.unfinished_uploads), MAX_SUSPECTS)
@@ -268,7 +275,14 @@ class Collector:
         # 2. The writer stores the manifest, and ends its upload.
         # 3. We find the upload finished, and remove a live value.
         finished_uploads = yield from self._find_finished_uploads(values)
-        manifests = yield from self._fetch_manifests(values)
+
+        # A value is left out if its key's owner gives no definite answer.
+        entries = yield from self.inspect(value.key for value in values)
+        manifests = {
+            value: _decode_manifest(value, entries[value.key])
+            for value in values
+            if value.key in entries
+        }
 
         found_manifests = [decoded for decoded in manifests.values() if decoded]
         tag_keys = [key for decoded in found_manifests for key in decoded.tag_tokens]
@@ -285,20 +299,6 @@ class Collector:
             else:
                 live_values[value] = decoded.manifest
         return live_values
-
-    def _fetch_manifests(
-        self, values: list[LargeValue]
-    ) -> Steps[dict[LargeValue, _DecodedManifest | None]]:
-        """Ask the keys' owners for each value's manifest (its list of files); None if it has none.
-
-        A value is left out if its key's owner gave no definite answer.
-        """
-        entries = yield from self.inspect(value.key for value in values)
-        return {
-            value: _decode_manifest(value, entries[value.key])
-            for value in values
-            if value.key in entries
-        }
 
     def _find_finished_uploads(self, values: list[LargeValue]) -> Steps[set[LargeValue]]:
         """Return the values whose uploads are over.
@@ -336,23 +336,6 @@ class Collector:
             [self._first_tick_at, *(held_part.written_at for held_part in value.parts)]
         )
         return value.lease_s > 0 and self._ticked_at < renewed_at + value.lease_s
-
-    def _end_values_with_lost_parts(self, parts: list[Part]) -> Steps[None]:
-        """Search the cluster for these parts, and mark a value as lost if no node has its part."""
-        lost_parts = yield from self.find_parts_on_no_node(
-            parts, (PartState.ABSENT, PartState.NO_DISK)
-        )
-        for part in lost_parts:
-            value = self.table.values.get(part.id)
-            if value is None:  # this node's own parts were removed meanwhile; see `losses.py`
-                continue
-
-            # Report the loss of a valuable value, unless it was evicted or deleted on purpose.
-            is_expected = value.was_evicted or value in self.table.dead_values
-            if value.is_valuable and not is_expected:
-                cause = self.missing.parts.get(part, Loss.HOLDERS_GONE)
-                self.missing.count_loss(cause)
-            self.mark_dead(part.id, "large_values_lost")
 
     def find_gone_parts(self, parts: list[Part]) -> Steps[list[Part]]:
         """Return those of these parts that are permanently gone.
@@ -459,8 +442,12 @@ def _draw_samples(table: PartTable) -> Iterator[list[LargeValue]]:
     parts: list[Part] = []
     change_count_when_listed = 0
     for sample_number in count():
+        if len(table.values) <= VALUES_PER_ROUND:
+            stride = 1  # there are so few values that one sample can have them all
+        else:
+            stride = ceil(len(table) / VALUES_PER_ROUND)
+
         # Each sample starts one part later than the previous one, so n samples cover all parts.
-        stride = _sampling_stride(table)
         offset = sample_number % stride
 
         # List the parts again for each new cycle, or if many have been added or removed.
@@ -473,13 +460,6 @@ def _draw_samples(table: PartTable) -> Iterator[list[LargeValue]]:
         # Yield each value of the sampled parts once, unless it is already gone or dead.
         values = dict.fromkeys(table.values.get(part.id) for part in parts[offset::stride])
         yield [value for value in values if value is not None and value not in table.dead_values]
-
-
-def _sampling_stride(table: PartTable) -> int:
-    """Return the n for which every n-th part makes a sample of about VALUES_PER_ROUND parts."""
-    if len(table.values) <= VALUES_PER_ROUND:
-        return 1  # there are so few values that one sample can have them all
-    return ceil(len(table) / VALUES_PER_ROUND)
 
 
 def _decode_manifest(value: LargeValue, entry: Entry) -> _DecodedManifest | None:

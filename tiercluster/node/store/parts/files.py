@@ -184,30 +184,6 @@ class PartFiles:
 
         if command.is_write and not held_part.has_file:
             command = replace(command, creates=True)
-        self._submit_transfer(command, held_part, done, now, sender)
-        return True
-
-    def abort_revoked_transfers(self, admitted: Admitted, now: float) -> None:
-        """Abort the running transfers that the current credentials no longer allow.
-
-        All idle channels are closed, too.
-        """
-        revoked_ids = [
-            request_id
-            for request_id, transfer in self.running_transfers.items()
-            if not admitted.allows(transfer.sender, transfer.needed, transfer.part.key)
-        ]
-        if revoked_ids or self._has_channels:
-            command = partial(ColdCutChannels, transfers=tuple(revoked_ids))
-            self.cold_queue.submit(command, lambda outcome, now: None, now, DIRECTORY_TIMEOUT_S)
-
-    def _submit_transfer(
-        self, command: ColdMovePart, held_part: HeldPart, done: Done, now: float, sender: Sender
-    ) -> None:
-        """Have the disk process read or write a part, and call ``done`` when it has finished.
-
-        ``done`` gets None if the disk has failed, or if the part was removed meanwhile.
-        """
         if command.creates:
             self.unlink(now)  # delete the files of removed parts, whose space the new file may need
 
@@ -234,6 +210,21 @@ class PartFiles:
         # Remember who asked for the transfer, so that it can be aborted if they lose that right.
         needed_right = Right.WRITE if command.is_write else Right.READ
         self.running_transfers[request_id] = RunningTransfer(sender, needed_right, held_part.part)
+        return True
+
+    def abort_revoked_transfers(self, admitted: Admitted, now: float) -> None:
+        """Abort the running transfers that the current credentials no longer allow.
+
+        All idle channels are closed, too.
+        """
+        revoked_ids = [
+            request_id
+            for request_id, transfer in self.running_transfers.items()
+            if not admitted.allows(transfer.sender, transfer.needed, transfer.part.key)
+        ]
+        if revoked_ids or self._has_channels:
+            command = partial(ColdCutChannels, transfers=tuple(revoked_ids))
+            self.cold_queue.submit(command, lambda outcome, now: None, now, DIRECTORY_TIMEOUT_S)
 
     def _end_transfer(
         self,
@@ -249,24 +240,22 @@ class PartFiles:
         if held_part not in self._table:  # it was removed meanwhile
             return None
 
-        if isinstance(outcome, ColdPartDone):
-            self._handle_success(held_part, command, outcome, operation, now)
-            return outcome
         if isinstance(outcome, Failure):
-            self._handle_failure(held_part, outcome, operation, now)
-        return None
+            if not held_part.is_stored:
+                self._table.remove(held_part)
+            elif outcome.kind is FailureKind.CORRUPT:
+                self.discard_damaged([held_part])
+            elif outcome.counts:
+                self._table.note_reads(are_failing=True)
 
-    def _handle_success(
-        self,
-        held_part: HeldPart,
-        command: ColdMovePart,
-        outcome: ColdPartDone,
-        operation: FailedOperation,
-        now: float,
-    ) -> None:
-        """Record a read or write of a part that had no disk error, unless it was cut short."""
-        if not outcome.is_complete:
-            return
+            # Tell the tier's recovery only now. It shrinks a full tier based on its current size,
+            # which must not include the space reserved for the failed file.
+            if outcome is not TIMED_OUT:
+                self.recovery.failed(COLD, outcome, now, operation)
+        if not isinstance(outcome, ColdPartDone):
+            return None
+        if not outcome.is_complete:  # it was cut short, without a disk error
+            return outcome
 
         # The success shows that the disk is healthy.
         is_write = operation.is_write
@@ -288,23 +277,7 @@ class PartFiles:
         self._table.counts[counter] += end - command.start
         if is_write:
             self._table.note_written(held_part, end)
-
-    def _handle_failure(
-        self, held_part: HeldPart, failure: Failure, operation: FailedOperation, now: float
-    ) -> None:
-        """Handle a disk error on a part: remove its file if it is incomplete or corrupt.
-
-        The error is reported to the tier's recovery only afterwards. Recovery shrinks a full tier
-        based on its current size, which must not include the space reserved for the failed file.
-        """
-        if not held_part.is_stored:
-            self._table.remove(held_part)
-        elif failure.kind is FailureKind.CORRUPT:
-            self.discard_damaged([held_part])
-        elif failure.counts:
-            self._table.note_reads(are_failing=True)
-        if failure is not TIMED_OUT:
-            self.recovery.failed(COLD, failure, now, operation)
+        return outcome
 
     def discard_damaged(self, damaged: Iterable[HeldPart]) -> None:
         """Remove stored parts whose files are missing or corrupt, so that they are sent again."""
@@ -335,14 +308,9 @@ class PartFiles:
 
         self.unlink(now)
         self._sync_files(now)
-        self._look_for_strays(now)
 
-    def _look_for_strays(self, now: float) -> None:
-        """Do one step of the search for *strays*: files that belong to no known part.
-
-        The search first lists the directory, and then goes through the names in batches.
-        """
-        table = self._table
+        # Do one step of the search for *strays*: files that belong to no known part. The search
+        # first lists the directory, and then goes through the names in batches.
         if not self.is_readable:
             # Anything may happen to the files meanwhile, so list them again when the disk is back.
             self._listed_names = None

@@ -181,10 +181,8 @@ class Inliner(Job):
         on_read = partial(self._on_file_read, answer, index, held_part)
         self.files.start_transfer(held_part, command, on_read, now, answer.origin.sender)
         self._waiting_answers.append(answer)
-        self._shrink_cache()
 
-    def _shrink_cache(self) -> None:
-        """Limit the cache of recently read values to the memory that waiting answers leave free."""
+        # Limit the cache of recently read values to the memory that waiting answers leave free.
         while self._cached_values and self._cached_bytes > self._free_bytes:
             least_recently_read = next(iter(self._cached_values))
             del self._cached_values[least_recently_read]

@@ -661,11 +661,10 @@ class PartTable:
         self.files_to_unlink.append(part.name)
 
         self._change_size(value, -disk_bytes_of(part))
-        if not value.parts:
-            self._forget_value(value)
+        if value.parts:
+            return
 
-    def _forget_value(self, value: LargeValue) -> None:
-        """Remove all traces of a value whose last part on this node has been removed."""
+        # That was the value's last part on this node, so remove all traces of the value.
         del self.values[value.id]
         self.uploads_with_stored_manifest.discard(value)
         self.unfinished_uploads.pop(value, None)
@@ -753,7 +752,17 @@ class PartTable:
         Returns:
             Enough values to free the space, or else all that may be evicted.
         """
-        self._move_aged_values_to_heap(max(more_bytes, self._budget.requested_bytes))
+        # Move the values that no longer count as recently written into the eviction heap. The bytes
+        # that are about to be written age the earlier values further.
+        new_bytes = max(more_bytes, self._budget.requested_bytes)
+        oldest_recent_stamp = max(self._ranking.oldest_newcomer(self._budget.limit, new_bytes), 1)
+        aged_values = list(
+            takewhile(lambda value: value.stamp < oldest_recent_stamp, self._recently_written)
+        )
+        for value in aged_values:
+            del self._recently_written[value]
+            value.stamp = 0
+            heapq.heappush(self._heap, (value.priority, value.id))
 
         # Older values go first, by priority, and recently written ones only after them.
         victims: dict[LargeValue, None] = {}
@@ -772,20 +781,6 @@ class PartTable:
         for value in popped_values.values():
             heapq.heappush(self._heap, (value.priority, value.id))
         return list(victims)
-
-    def _move_aged_values_to_heap(self, more_bytes: int) -> None:
-        """Move the values that no longer count as recently written into the eviction heap.
-
-        ``more_bytes`` are about to be written, which ages the earlier values further.
-        """
-        oldest_recent_stamp = max(self._ranking.oldest_newcomer(self._budget.limit, more_bytes), 1)
-        aged_values = list(
-            takewhile(lambda value: value.stamp < oldest_recent_stamp, self._recently_written)
-        )
-        for value in aged_values:
-            del self._recently_written[value]
-            value.stamp = 0
-            heapq.heappush(self._heap, (value.priority, value.id))
 
     def _pop_by_priority(self, popped_values: dict[bytes, LargeValue]) -> Iterator[LargeValue]:
         """Take values off the eviction heap, and yield them, the lowest priority first.

@@ -393,15 +393,7 @@ class Replicator:
         if not unverified or not is_worth_checking:
             unverified.clear()  # this also frees the memory of a dict that was emptied item by item
 
-        batch = self._take_next_batch(now)
-        has_joined = bool(self.view.incarnation)
-        if batch and has_joined and not self.view.map.is_stopped:
-            self._throttle.spend(estimate_work_s(entries=len(batch)), now)
-            self._task.start(self._verify(batch), now)
-
-    def _take_next_batch(self, now: float) -> list[HeldPart]:
-        """Choose the parts whose replicas to check next, some from each of three queues."""
-        # Retry the parts whose receivers were busy first. Otherwise:
+        # Take some parts from each of three queues, first those with busy receivers. Otherwise:
         # 1. A full peer answers BUSY, and gives its garbage collector a moment to free space.
         # 2. We offer all other parts first, so the peer forgets that this one has waited.
         # 3. The peer starts waiting anew at each offer, and never takes the part.
@@ -409,14 +401,19 @@ class Replicator:
         self._parts_with_busy_receiver = {}
 
         # The writer of a very new part is probably still sending the other copies itself.
-        unverified = (
+        older_parts = (
             held_part
             for held_part in self.table.unverified
             if not held_part.is_active(now, WRITER_HEAD_START_S)
         )
-        queues = (retries, unverified, self._rechecks)
+        queues = (retries, older_parts, self._rechecks)
         batch = [held_part for queue in queues for held_part in islice(queue, PARTS_PER_ROUND)]
-        return list(dict.fromkeys(batch))  # without duplicates
+        batch = list(dict.fromkeys(batch))  # without duplicates
+
+        has_joined = bool(self.view.incarnation)
+        if batch and has_joined and not self.view.map.is_stopped:
+            self._throttle.spend(estimate_work_s(entries=len(batch)), now)
+            self._task.start(self._verify(batch), now)
 
     def forget(self, held_part: HeldPart) -> None:
         """Drop all records of a part that was removed from the table."""
@@ -471,21 +468,18 @@ class Replicator:
         for (node, parts), reply in zip(batches, replies, strict=True):
             if not reply or reply.map_version != placement.map.version:
                 continue
-            if isinstance(reply.fields, PartStates):
-                states |= self._read_states(node, parts, reply.fields)
+            answer = reply.fields
+            if not isinstance(answer, PartStates):
+                continue
+
+            for part, state in zip(parts, answer.states, strict=False):
+                would_refuse = state == PartState.ABSENT and not answer.takes_parts
+                states[node, part] = PartState.NO_DISK if would_refuse else state
+                if state == PartState.ENDED:
+                    self.table.mark_dead(part.id)  # the node knows that the value is dead
 
         is_map_current = placement.map.version == self.view.version
         return states if is_map_current else {}
-
-    def _read_states(self, node: str, parts: list[Part], answer: PartStates) -> States:
-        """Return a node's states of these parts, and end the values that it knows to be dead."""
-        states: States = {}
-        for part, state in zip(parts, answer.states, strict=False):
-            would_refuse = state == PartState.ABSENT and not answer.takes_parts
-            states[node, part] = PartState.NO_DISK if would_refuse else state
-            if state == PartState.ENDED:
-                self.table.mark_dead(part.id)
-        return states
 
     def _build_query(self, parts: list[Part]) -> FindParts:
         """Build the request that asks a node for these parts, and tells it their hit counts."""
@@ -497,37 +491,9 @@ class Replicator:
         """Find out which nodes have these parts, and start to send the missing copies."""
         table = self.table
         placement = self.files.placement
-        self._requeue(batch)
-        states = yield from self._gather_states(batch, placement)
 
-        # The answers are outdated if the tier map has changed while we were waiting for them.
-        if placement.map.version == self.view.version:
-            unverified_parts = {held_part for held_part in batch if held_part in table.unverified}
-            for held_part in batch:
-                if held_part in table:
-                    self._act_on_answers(held_part, placement, states)
-
-            self._record_progress(unverified_parts)
-
-        self._start_copies(self._task.now)
-
-    def _record_progress(self, checked_parts: set[HeldPart]) -> None:
-        """Update the progress reports, after a check of these unverified parts."""
-        # A node that is leaving keeps waiting for its copies only while they make progress.
-        has_verified_any = any(
-            held_part not in self.table.unverified for held_part in checked_parts
-        )
-        if self._is_leaving and has_verified_any:
-            self.background.progress.advance("parts", self.pending)
-
-        # These two sums give the estimate of how much is left to copy.
-        checked_bytes = sum([disk_bytes_of(held_part.part) for held_part in checked_parts])
-        self._check_progress.seen_bytes += checked_bytes
-        self._check_progress.lacking_bytes += self._queued_copy_bytes
-
-    def _requeue(self, batch: list[HeldPart]) -> None:
-        """Update the queues for a batch of parts that is about to be verified."""
-        unverified = self.table.unverified
+        # Update the queues.
+        unverified = table.unverified
         for held_part in batch:
             if held_part in unverified:
                 # Move the part to the end, so that one silent node holds up no other parts.
@@ -538,6 +504,29 @@ class Replicator:
                 stage = self._retry_states[held_part].stage
                 self._set_retry_state(held_part, _RetryState(stage, full_nodes=()))
             self._rechecks.pop(held_part, None)
+
+        states = yield from self._gather_states(batch, placement)
+
+        # The answers are outdated if the tier map has changed while we were waiting for them.
+        if placement.map.version == self.view.version:
+            unverified_parts = {held_part for held_part in batch if held_part in table.unverified}
+            for held_part in batch:
+                if held_part in table:
+                    self._act_on_answers(held_part, placement, states)
+
+            # A node that is leaving keeps waiting for its copies only while they make progress.
+            has_verified_any = any(
+                held_part not in table.unverified for held_part in unverified_parts
+            )
+            if self._is_leaving and has_verified_any:
+                self.background.progress.advance("parts", self.pending)
+
+            # These two sums give the estimate of how much is left to copy.
+            checked_bytes = sum([disk_bytes_of(held_part.part) for held_part in unverified_parts])
+            self._check_progress.seen_bytes += checked_bytes
+            self._check_progress.lacking_bytes += self._queued_copy_bytes
+
+        self._start_copies(self._task.now)
 
     def _gather_states(self, batch: list[HeldPart], placement: PartPlacement) -> Steps[States]:
         """Ask the relevant nodes about these parts. A node that is silent counts as BUSY.
@@ -590,37 +579,27 @@ class Replicator:
         else:
             is_done = self._queue_copies(held_part, placement, states)
 
-        if is_done:
-            self._mark_verified(held_part, was_refused=bool(retry_state.full_nodes))
-        elif may_check_again:
-            self.table.unverified[held_part] = None
+        if not is_done:
+            if may_check_again:
+                self.table.unverified[held_part] = None
+            return
 
-    def _mark_verified(self, held_part: HeldPart, *, was_refused: bool) -> None:
-        """Take a part off the queue of unverified parts, because it needs no more work for now.
-
-        ``was_refused`` says that a full node has refused a copy of the part.
-        """
-        if self._should_continue_at_once(held_part):
+        # Check the next batch at once if there is a backlog, or if old parts are being repaired.
+        # New parts wait, or else each write would start a check.
+        unverified = self.table.unverified
+        has_backlog = max(len(unverified), len(self._rechecks)) >= PARTS_PER_ROUND
+        is_new = held_part.is_active(self._task.now, NEW_PART_AGE_S)
+        is_repair = held_part in unverified and not is_new
+        if has_backlog or is_repair:
             self._skip_pause_before_next_round()
-        self.table.unverified.pop(held_part, None)
+        unverified.pop(held_part, None)
 
         # If the part still lacks a copy for want of room, keep its retry state for a later attempt.
+        was_refused = bool(retry_state.full_nodes)
         has_no_receiver = self._retry_state_of(held_part).stage is _SearchStage.STRANDED
         needs_another_attempt = was_refused or has_no_receiver
         if not needs_another_attempt:
             self._set_retry_state(held_part, None)
-
-    def _should_continue_at_once(self, checked_part: HeldPart) -> bool:
-        """Return whether to check the next batch of parts without waiting for the usual interval.
-
-        That is done if there is a backlog, or if old parts are being repaired. New parts wait, or
-        else each write would start a check.
-        """
-        unverified = self.table.unverified
-        has_backlog = max(len(unverified), len(self._rechecks)) >= PARTS_PER_ROUND
-        is_new = checked_part.is_active(self._task.now, NEW_PART_AGE_S)
-        is_repair = checked_part in unverified and not is_new
-        return has_backlog or is_repair
 
     def _nodes_to_ask(
         self, held_part: HeldPart, placement: PartPlacement, states: States
@@ -736,7 +715,25 @@ class Replicator:
         """
         part = held_part.part
         if not targets:
-            return self._handle_no_receiver(held_part)
+            # A valuable part is first offered only to nodes that can take it without evicting much.
+            # If all refuse, it is offered to each again, with permission to evict as for a write.
+            has_second_attempt = not self._may_force_eviction(held_part)
+            if has_second_attempt:
+                self._set_retry_state(held_part, _RetryState(_SearchStage.INSISTING, full_nodes=()))
+                return False
+
+            # No node takes the part, and nothing is left to try.
+            full_nodes = self._retry_state_of(held_part).full_nodes
+            will_disk_return = stops_with_disk(self.view.me)
+
+            if will_disk_return and full_nodes:
+                # The others have no room, but the part survives here until this node restarts.
+                value = self.table.values[held_part.part.id]
+                if value.is_valuable:
+                    self.keeps_last_copies = True  # the cluster should wait for this disk to return
+            else:
+                self._set_retry_state(held_part, _RetryState(_SearchStage.STRANDED, full_nodes))
+            return True
 
         receiver = targets[0]
         if not self._can_send(states[receiver, part]):
@@ -751,34 +748,6 @@ class Replicator:
             eviction_limit = Evicts.ALWAYS
         self._queued_copies[receiver, held_part] = eviction_limit
         return False
-
-    def _handle_no_receiver(self, held_part: HeldPart) -> bool:
-        """Handle a part that only this leaving node has, and that no node will take.
-
-        Returns False if the nodes are to be asked once more, and True if nothing is left to try.
-        """
-        # A valuable part is first offered only to nodes that can take it without evicting much.
-        # If all refuse, it is offered to each again, with permission to evict as for a write.
-        has_second_attempt = not self._may_force_eviction(held_part)
-        if has_second_attempt:
-            self._set_retry_state(held_part, _RetryState(_SearchStage.INSISTING, full_nodes=()))
-            return False
-
-        self._give_up_handover(held_part)
-        return True
-
-    def _give_up_handover(self, held_part: HeldPart) -> None:
-        """Record that this leaving node could not give its only copy of a part to another node."""
-        full_nodes = self._retry_state_of(held_part).full_nodes
-        will_disk_return = stops_with_disk(self.view.me)
-
-        if will_disk_return and full_nodes:
-            # The other nodes have no room, but the part survives here until this node restarts.
-            value = self.table.values[held_part.part.id]
-            if value.is_valuable:
-                self.keeps_last_copies = True  # the cluster should wait for this disk to return
-        else:
-            self._set_retry_state(held_part, _RetryState(_SearchStage.STRANDED, full_nodes))
 
     def _may_force_eviction(self, held_part: HeldPart) -> bool:
         """Return whether the receiver of this part's last copy may evict as for a write."""
@@ -828,7 +797,11 @@ class Replicator:
                 return
             node, held_part = next(iter(self._queued_copies))
 
-            if not self._may_copy(task, held_part.part):
+            # All tasks may send small parts while the node has no clients. Otherwise only the first
+            # MAX_COPIES tasks work.
+            is_small = _is_small(held_part.part)
+            may_all_tasks_copy = is_small and not self.background.has_clients(task.now)
+            if not (may_all_tasks_copy or task in self._copiers[:MAX_COPIES]):
                 return
 
             evicts = self._queued_copies.pop((node, held_part))
@@ -839,15 +812,6 @@ class Replicator:
             else:
                 self._handle_not_copied(node, held_part, state, task.now)
 
-    def _may_copy(self, task: Task, part: Part) -> bool:
-        """Return whether this task may send the part, given the limit on concurrent copies.
-
-        All tasks may send small parts while the node has no clients. Otherwise only the first
-        MAX_COPIES tasks work.
-        """
-        may_all_tasks_copy = _is_small(part) and not self.background.has_clients(task.now)
-        return may_all_tasks_copy or task in self._copiers[:MAX_COPIES]
-
     def _handle_copied(self, node: str, held_part: HeldPart, map_version: int, now: float) -> None:
         """Record that a node has stored a copy of a part.
 
@@ -857,28 +821,24 @@ class Replicator:
         self._throttle.spend(estimate_part_work_s(held_part.part), now)
 
         if self._is_leaving:
-            self._note_handed_over(node, held_part, map_version)
+            # The stop waits only while the handover makes progress. Each pair of a receiver and a
+            # part is a task of its own, so sending the same copy again does not count as progress.
+            copy_task = ("part", node, held_part.part)
+            remaining_work = 0
+            self.background.progress.advance(copy_task, remaining_work)
+
+            # If one copy is enough, count the part as verified right away. Otherwise the stop would
+            # have to wait for another pass over all parts.
+            is_one_copy_enough = not self._waits_for_all_replicas
+            is_map_unchanged = map_version == self.view.version
+            if is_one_copy_enough and is_map_unchanged:
+                self.table.unverified.pop(held_part, None)
 
         # A part for which a node had no room stays on record as such until it is checked again.
         has_found_no_room_before = held_part in self._retry_states
         if has_found_no_room_before:
             self._rechecks[held_part] = None
         self._skip_pause_before_next_round()
-
-    def _note_handed_over(self, receiver: str, held_part: HeldPart, map_version: int) -> None:
-        """Record that this leaving node has copied a part to a node that stays."""
-        # The stop waits only while the handover makes progress. Each pair of a receiver and a part
-        # is a task of its own, so sending the same copy again does not count as progress.
-        copy_task = ("part", receiver, held_part.part)
-        remaining_work = 0
-        self.background.progress.advance(copy_task, remaining_work)
-
-        # If one copy is enough, count the part as verified right away. Otherwise the stop would
-        # have to wait for another pass over all parts.
-        is_one_copy_enough = not self._waits_for_all_replicas
-        is_map_unchanged = map_version == self.view.version
-        if is_one_copy_enough and is_map_unchanged:
-            self.table.unverified.pop(held_part, None)
 
     def _handle_not_copied(self, node: str, held_part: HeldPart, state: int, now: float) -> None:
         """Decide what to do next, after a node has not stored a copy of a part.
@@ -889,26 +849,20 @@ class Replicator:
         is_still_held = held_part in self.table
 
         if state in _FULL_STATES:
-            if is_still_held:
-                self._note_full_node(held_part, node)
+            if is_still_held:  # Remember the node, so that another receiver is chosen.
+                retry_state = self._retry_state_of(held_part)
+                full_nodes = (*retry_state.full_nodes, node)
+                self._set_retry_state(held_part, _RetryState(retry_state.stage, full_nodes))
             self._skip_pause_before_next_round()  # that round looks for another node
         elif state in (PartState.BUSY, PartState.QUEUED) and is_still_held:
             self._parts_with_busy_receiver[held_part] = None
         elif state == PartState.FAILED:
-            self._cancel_copies_to(node)  # each of them would wait for a timeout too
-
-    def _note_full_node(self, held_part: HeldPart, node: str) -> None:
-        """Remember that a node has no room for a part, so that another receiver is chosen."""
-        retry_state = self._retry_state_of(held_part)
-        full_nodes = (*retry_state.full_nodes, node)
-        self._set_retry_state(held_part, _RetryState(retry_state.stage, full_nodes))
-
-    def _cancel_copies_to(self, node: str) -> None:
-        self._queued_copies = {
-            (receiver, held_part): evicts
-            for (receiver, held_part), evicts in self._queued_copies.items()
-            if receiver != node
-        }
+            # Cancel the other copies to this node, as each of them would wait for a timeout too.
+            self._queued_copies = {
+                (receiver, queued_part): evicts
+                for (receiver, queued_part), evicts in self._queued_copies.items()
+                if receiver != node
+            }
 
     def _copy_part(self, task: Task, node: str, held_part: HeldPart, evicts: Evicts) -> Steps[int]:
         """Upload a part to a node as a client would, and return its `PartState` there.
@@ -933,30 +887,25 @@ class Replicator:
         member = self.view.members.get(node)
         is_worth_a_channel = not _is_small(held_part.part)
         if member and is_worth_a_channel and not self._detours.is_needed(node, task.now):
-            state = yield from self._upload_over_channel(upload, member)
+            # Ask for permission first, naming an open connection if there is one to reuse.
+            idle_channel = self._channels.take(member, task.now) or b""
+            answer = yield from self._request_write(
+                upload,
+                start=0,
+                end=held_part.part.size_bytes,
+                via=Via.CHANNEL,
+                channel=idle_channel,
+            )
+            if answer.state != PartState.READY:
+                return answer.state
+
+            state = yield from self._send_over_channel(
+                task, member, held_part, answer.ticket, idle_channel
+            )
             if state is not None:
                 return state
 
         return (yield from self._relay(upload))
-
-    def _upload_over_channel(self, upload: _Upload, member: Member) -> Steps[int | None]:
-        """Ask a node for permission to send a part over a direct connection, and then send it.
-
-        Return the part's `PartState` on that node, or None if no connection could be opened.
-        """
-        task = upload.task
-        held_part = upload.held_part
-        idle_channel = self._channels.take(member, task.now) or b""  # an open connection to reuse
-
-        answer = yield from self._request_write(
-            upload, start=0, end=held_part.part.size_bytes, via=Via.CHANNEL, channel=idle_channel
-        )
-        if answer.state != PartState.READY:
-            return answer.state
-
-        return (
-            yield from self._send_over_channel(task, member, held_part, answer.ticket, idle_channel)
-        )
 
     def _relay(self, upload: _Upload) -> Steps[int]:
         """Send a part to a node in ordinary requests, a piece at a time.

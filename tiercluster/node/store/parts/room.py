@@ -122,8 +122,12 @@ class Room:
         if value.size_bytes > room_bytes - min_ledger_bytes:
             return PartState.NO_ROOM  # the value would not fit even if it were the only one
 
-        if self._must_wait_for_discarded_ledger(needed_bytes):
-            return PartState.BUSY
+        # The file of a discarded ledger takes space until the cluster has agreed to its removal.
+        old_ledger = self.store.ledger_index.discarded_rows
+        if old_ledger:
+            total_bytes = budget.used_bytes + old_ledger.leftover_bytes + needed_bytes
+            if total_bytes > budget.limit:
+                return PartState.BUSY
 
         # Evict within the namespace's quota first, and then from the disk as a whole.
         account = self.store.accounts.get(value.namespace)
@@ -132,10 +136,23 @@ class Room:
             if refusal is not None:
                 return refusal
 
+        # Garbage goes first, then the copies that are stored only for absent nodes, and only then
+        # live values.
         max_file_bytes = room_bytes - budget.ledger_bytes
-        refusal = self._shrink_files(value, part, max_file_bytes, eviction_limit, now)
-        if refusal is not None:
-            return refusal
+        fits_without_dead_values = self._remove_dead_values(max_file_bytes)
+        if not fits_without_dead_values:
+            is_collection_over = self._poll_garbage_collection(part, now)
+            if not is_collection_over:
+                return PartState.BUSY
+
+            self.extras.evict_to_make_room(needed_bytes)
+            if self.extras.has_pending_evictions:  # the next commit will free some space
+                return PartState.BUSY
+
+        if budget.part_bytes > max_file_bytes:
+            refusal = self._evict_for(value, needed_bytes, max_file_bytes, eviction_limit, now)
+            if refusal is not None:
+                return refusal
 
         do_files_fit = budget.part_bytes <= max_file_bytes
         does_everything_fit = budget.used_bytes + needed_bytes <= budget.limit
@@ -152,43 +169,6 @@ class Room:
     def _withdraw_space_request(self) -> None:
         """Tell the disk's budget to stop setting space aside for a waiting writer."""
         self._budget.request_space(size_bytes=0, value_bytes=0)
-
-    def _must_wait_for_discarded_ledger(self, needed_bytes: int) -> bool:
-        """Return whether a discarded ledger leaves no room for ``needed_bytes`` more.
-
-        Its file takes space until the cluster has agreed to its removal.
-        """
-        old_ledger = self.store.ledger_index.discarded_rows
-        if not old_ledger:
-            return False
-        total_bytes = self._budget.used_bytes + old_ledger.leftover_bytes + needed_bytes
-        return total_bytes > self._budget.limit
-
-    def _shrink_files(
-        self, value: LargeValue, part: Part, max_total_bytes: int, eviction_limit: int, now: float
-    ) -> PartState | None:
-        """Try to shrink the existing parts to ``max_total_bytes``, to make room for a new part.
-
-        Garbage goes first, then the copies that are stored only for absent nodes, and only then
-        live values. ``eviction_limit`` is an `Evicts`, which says how valuable those may be.
-
-        Returns:
-            Why the part has to wait or is refused, or None if neither is the case.
-        """
-        new_part_bytes = disk_bytes_of(part)
-        fits_without_dead_values = self._remove_dead_values(max_total_bytes)
-        if not fits_without_dead_values:
-            is_collection_over = self._poll_garbage_collection(part, now)
-            if not is_collection_over:
-                return PartState.BUSY
-
-            self.extras.evict_to_make_room(new_part_bytes)
-            if self.extras.has_pending_evictions:  # the next commit will free some space
-                return PartState.BUSY
-
-        if self._budget.part_bytes > max_total_bytes:
-            return self._evict_for(value, new_part_bytes, max_total_bytes, eviction_limit, now)
-        return None
 
     def tick(self, now: float) -> None:
         """Evict large values if their files now take more disk space than is left for them.
@@ -208,21 +188,18 @@ class Room:
         fits_without_dead_values = self._remove_dead_values(max_file_bytes)
         if fits_without_dead_values or not self._table.values:
             self._requests_for_room.pop(_OVERFULL_DISK, None)
-        elif not self._should_await_collector(now):
-            self._evict_down_to(max_file_bytes, now)
+            return
 
-    def _should_await_collector(self, now: float) -> bool:
-        """Return whether an overfull disk should let the collector look for more dead values."""
-        is_urgent = self._budget.is_short_of_space or self.store.is_frozen_for_shutdown
-        if is_urgent:
-            return False
-        is_collection_over = self._poll_garbage_collection(_OVERFULL_DISK, now)
-        return not is_collection_over
+        # Unless it is urgent, let the collector look for more dead values first.
+        is_urgent = budget.is_short_of_space or self.store.is_frozen_for_shutdown
+        if not is_urgent:
+            is_collection_over = self._poll_garbage_collection(_OVERFULL_DISK, now)
+            if not is_collection_over:
+                return
 
-    def _evict_down_to(self, max_file_bytes: int, now: float) -> None:
-        """Evict extra copies, and then live values, until the files take ``max_file_bytes``."""
+        # Evict extra copies, and then live values.
         self.extras.evict_to_make_room()
-        excess_bytes = self._budget.part_bytes - max_file_bytes
+        excess_bytes = budget.part_bytes - max_file_bytes
         if self.extras.has_pending_evictions or excess_bytes <= 0:
             return
 
@@ -281,7 +258,14 @@ class Room:
         The first call starts a wait, which ends when the collector finds no more garbage, or takes
         too long. ``part`` is the part that needs the space, or _OVERFULL_DISK.
         """
-        first_asked_at = self._note_request_for_room(part, now)
+        # A waiting writer repeats its request. After a long gap, a request counts as a new one.
+        first_asked_at, last_asked_at = self._requests_for_room.pop(part, (now, now))
+        if now >= last_asked_at + WRITER_POLL_INTERVAL_S:
+            first_asked_at = now
+
+        self._requests_for_room[part] = first_asked_at, now
+        if len(self._requests_for_room) > MAX_WAITING:
+            self._requests_for_room.popitem(last=False)  # forget the oldest
 
         # After a restart, the collector can do nothing until the keys are loaded from the disk.
         if self.store.is_loading and now < first_asked_at + MAX_LOADING_WAIT_S:
@@ -294,31 +278,12 @@ class Room:
             # collection, or else the disk would wait for it again after each eviction.
             collection_began_at = now - self.collector.urgent_round_duration_s(now)
             waiting_since = min(waiting_since, collection_began_at)
-        waiting_since = self._skip_loading_time(waiting_since)
+        if self._last_loading_wait_at > waiting_since:  # the time of loading does not count
+            waiting_since = min(self._last_loading_wait_at, waiting_since + MAX_LOADING_WAIT_S)
 
         is_garbage_gone = self.collector.collect_until_clean(waiting_since, now)
         has_timed_out = now >= waiting_since + MAX_COLLECTION_WAIT_S
         return is_garbage_gone or has_timed_out
-
-    def _skip_loading_time(self, waiting_since: float) -> float:
-        """Return a later start for a wait, so that the time of loading the keys does not count."""
-        if self._last_loading_wait_at <= waiting_since:
-            return waiting_since
-        return min(self._last_loading_wait_at, waiting_since + MAX_LOADING_WAIT_S)
-
-    def _note_request_for_room(self, part: Part | None, now: float) -> float:
-        """Record that room is wanted for a part, and return when that was first requested.
-
-        A waiting writer repeats its request. After a long gap, a request counts as a new one.
-        """
-        first_asked_at, last_asked_at = self._requests_for_room.pop(part, (now, now))
-        if now >= last_asked_at + WRITER_POLL_INTERVAL_S:
-            first_asked_at = now
-
-        self._requests_for_room[part] = first_asked_at, now
-        if len(self._requests_for_room) > MAX_WAITING:
-            self._requests_for_room.popitem(last=False)  # forget the oldest
-        return first_asked_at
 
     def _evict_for(
         self, value: LargeValue, needed_bytes: int, max_bytes: int, eviction_limit: int, now: float
@@ -348,42 +313,23 @@ class Room:
         if may_evict_only_cheaper and not _are_cheap_enough(victims, value, eviction_limit):
             return PartState.NO_ROOM
 
-        if eviction_limit == Evicts.IF_WORTH_IT:  # a huge, cheap value must not evict costly ones
-            highest_priority = self._highest_evicted_priority(victims, row_rank, excess_bytes, now)
-            if not self._is_worth_it(value, needed_bytes, highest_priority):
-                self._note_not_admitted(value)
+        # A huge value must not evict others that save much more computing time per byte.
+        if eviction_limit == Evicts.IF_WORTH_IT:
+            priorities = [victim.priority for victim in victims if not victim.is_being_written(now)]
+            if _size_of(victims) < excess_bytes:  # the next ledger row would go too
+                priorities.append(row_rank.priority)
+            highest_priority = max(priorities, default=self._budget.ranking.clock)
+
+            is_huge = HUGE_SHARE * (value.size_bytes + needed_bytes) > self._budget.limit
+            is_cheap = highest_priority - self._budget.ranking.clock > WORTH_FACTOR * value.gain
+            if is_huge and is_cheap:
+                self._budget.ranking.age(value.priority)  # as if it had been stored and evicted
+                self._table.counts["large_values_not_admitted"] += 1
                 return PartState.NOT_WORTH_IT
 
         self._budget.ranking.note_newest(value.priority)
         self._evict_and_announce(victims, now)
         return None
-
-    def _note_not_admitted(self, value: LargeValue) -> None:
-        self._budget.ranking.age(value.priority)  # as if the value had been stored and evicted
-        self._table.counts["large_values_not_admitted"] += 1
-
-    def _highest_evicted_priority(
-        self, victims: list[LargeValue], row_rank: Rank, excess_bytes: int, now: float
-    ) -> float:
-        """Return the highest eviction priority of anything that would go to free these bytes.
-
-        If the large values in ``victims`` free too little, the next ledger row, whose rank is
-        ``row_rank``, counts too.
-        """
-        priorities = [victim.priority for victim in victims if not victim.is_being_written(now)]
-        if _size_of(victims) < excess_bytes:
-            priorities.append(row_rank.priority)
-        return max(priorities, default=self._budget.ranking.clock)
-
-    def _is_worth_it(self, value: LargeValue, needed_bytes: int, highest_priority: float) -> bool:
-        """Return whether this value justifies evicting others with up to the given priority.
-
-        It does not if the value takes over 1 / HUGE_SHARE of the disk, and saves much less
-        computing time per byte than they do.
-        """
-        is_huge = HUGE_SHARE * (value.size_bytes + needed_bytes) > self._budget.limit
-        is_cheap = highest_priority - self._budget.ranking.clock > WORTH_FACTOR * value.gain
-        return not (is_huge and is_cheap)
 
     def _choose_victims(
         self, value: LargeValue, needed_bytes: int, max_bytes: int, now: float
@@ -396,7 +342,10 @@ class Room:
         """
         excess_bytes = self._budget.part_bytes - max_bytes
         value_bytes = value.size_bytes + needed_bytes
-        other_uploads = self._running_uploads_except(value, now)
+        uploads = self._table.unfinished_uploads
+        other_uploads = [
+            upload for upload in uploads if upload is not value and upload.is_being_written(now)
+        ]
         reserved_by_writer = _reserved_bytes_by_writer(other_uploads)
 
         # Normally, evict in the usual order, and spare the running uploads.
@@ -421,16 +370,20 @@ class Room:
         their_uploads = _newest_uploads_of(larger_writers, other_uploads)
         return _take_enough(their_uploads + victims, excess_bytes), LAST
 
-    def _running_uploads_except(self, value: LargeValue, now: float) -> list[LargeValue]:
-        uploads = self._table.unfinished_uploads
-        return [
-            upload for upload in uploads if upload is not value and upload.is_being_written(now)
-        ]
-
     def _evict_and_announce(self, victims: list[LargeValue], now: float) -> None:
         """Evict these values, and tell the other nodes, which may drop their parts too."""
-        self._age_remaining_values(victims)
-        self._note_possible_losses(victims, now)
+        # Raise the base of all future priorities to the priority of the best victim. A value gets a
+        # new priority when it is read, so values that are never read fall behind. The base does not
+        # rise above the priority of the last value that has asked for room.
+        ranking = self._budget.ranking
+        highest_priority = max([victim.priority for victim in victims], default=0.0)
+        ranking.age(min(highest_priority, ranking.newest))
+
+        # Count the evictions, and note as missing the valuable values that a fault forces out.
+        for victim in victims:
+            may_be_a_loss = self.store.missing.count_eviction(victim.size_bytes, victim.band, now)
+            if may_be_a_loss:
+                self.store.note_missing(victim, Loss.EVICTED)
 
         # The peers may follow an ordinary eviction, and evict the value too. They must not do so
         # for an extra copy, which is here only in place of an absent node: they resend it later.
@@ -438,28 +391,8 @@ class Room:
         extra_copy_ids = [victim.id for victim in victims if self._is_extra(victim)]
         self.request_new_copies(extra_copy_ids)
         self._evict(victims)
-        self._announce_evictions(ordinary_victims)
 
-    def _age_remaining_values(self, victims: list[LargeValue]) -> None:
-        """Raise the base of all future priorities to the priority of the best victim.
-
-        A value gets a new priority when it is read, so values that are never read fall behind. The
-        base does not rise above the priority of the last value that has asked for room.
-        """
-        ranking = self._budget.ranking
-        highest_priority = max([victim.priority for victim in victims], default=0.0)
-        ranking.age(min(highest_priority, ranking.newest))
-
-    def _note_possible_losses(self, victims: list[LargeValue], now: float) -> None:
-        """Count the evictions, and note as missing the valuable values that a fault forces out."""
-        for victim in victims:
-            may_be_a_loss = self.store.missing.count_eviction(victim.size_bytes, victim.band, now)
-            if may_be_a_loss:
-                self.store.note_missing(victim, Loss.EVICTED)
-
-    def _announce_evictions(self, victims: list[LargeValue]) -> None:
-        """Tell the other nodes that this node has evicted these large values."""
-        value_ids = [victim.id for victim in victims]
+        value_ids = [victim.id for victim in ordinary_victims]
         if self.view.map.copies == 1:
             # Without replicas, the values' parts on other nodes are useless now.
             self._drop_everywhere(value_ids)
@@ -467,7 +400,7 @@ class Room:
             # The peers must not repeat a joining node's evictions, so ask for the values again.
             self._announce_drop(value_ids, RESEND_VALUE, is_final=False)
         else:
-            for victim in victims:
+            for victim in ordinary_victims:
                 self._table.note_evicted(victim)
             # Each peer compares our disk's limit with its own, to decide whether to evict too.
             self._announce_drop(value_ids, self._budget.reported_limit, is_final=False)
@@ -611,25 +544,19 @@ class Room:
         excess_bytes = total_bytes - _quota_for_large_values(account, charged_bytes.values())
 
         # Dead values must go before live ones, so give the garbage collector some time first.
-        if excess_bytes > 0 and self._should_trim_await_collector(account, now):
-            return total_bytes - excess_bytes
+        if excess_bytes > 0:
+            over_quota_since = min(account.over_since, now)
+            is_garbage_gone = self.collector.collect_until_clean(over_quota_since, now)
+            has_timed_out = now > over_quota_since + MAX_COLLECTION_WAIT_S
+            if not (is_garbage_gone or has_timed_out):
+                account.note_over(over_quota_since)
+                return total_bytes - excess_bytes
 
         account.note_over(inf)  # no longer over its quota, once the excess is evicted
         freed_bytes = self._evict_from_namespace(
             account, charged_bytes, excess_bytes, new_priority=inf
         )
         return total_bytes - freed_bytes
-
-    def _should_trim_await_collector(self, account: Account, now: float) -> bool:
-        """Return whether a namespace over its quota should wait for more garbage to be found."""
-        over_quota_since = min(account.over_since, now)
-        is_garbage_gone = self.collector.collect_until_clean(over_quota_since, now)
-        has_timed_out = now > over_quota_since + MAX_COLLECTION_WAIT_S
-        if is_garbage_gone or has_timed_out:
-            return False
-
-        account.note_over(over_quota_since)
-        return True
 
     def _purge_and_list_live_values(self, account: Account) -> list[LargeValue]:
         """Return a namespace's live large values in eviction order, and remove its dead ones."""

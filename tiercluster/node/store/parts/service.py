@@ -195,19 +195,15 @@ class PartService(Job):
         """End the transfers and uploads that the current credentials no longer allow."""
         self._files.abort_revoked_transfers(admitted, now)
         for value in list(self._table.unfinished_uploads):
-            if not (admitted.knows(value.writer) and admitted.may_write(value.writer, value.key)):
-                self._end_upload(value)
+            if admitted.knows(value.writer) and admitted.may_write(value.writer, value.key):
+                continue
+
+            # Abort the upload even if its writer is active. Complete parts are left to the garbage
+            # collector, as the writer may just have made the value readable by storing a manifest.
+            self._table.note_finished(value)
+            for held_part in [arriving for arriving in value.parts if not arriving.is_stored]:
+                self._table.remove(held_part)
         self._files.unlink(now)
-
-    def _end_upload(self, value: LargeValue) -> None:
-        """Abort a large value's upload even if its writer is active, and remove incomplete files.
-
-        Complete parts are left to the garbage collector, because the writer may just have made the
-        value readable by storing its manifest.
-        """
-        self._table.note_finished(value)
-        for held_part in [arriving for arriving in value.parts if not arriving.is_stored]:
-            self._table.remove(held_part)
 
     def counters(self) -> Counters:
         return (
@@ -329,19 +325,16 @@ class PartService(Job):
                     table.end_lease(table.values[part.id])
 
         if args.use:  # the requester is about to read the parts
-            self._note_reader(parts, now, is_hit=args.use == Use.HIT)
+            is_hit = args.use == Use.HIT
+            value_ids = dict.fromkeys(part.id for part in parts if part in table.held_parts)
+            for value_id in value_ids:
+                table.values[value_id].note_use(now)
+                if is_hit:
+                    self._note_hit(value_id, now)
             states = [self._state_for_reader(part, origin, now) for part in parts]
         else:
             states = [self._files.state_of(part) for part in parts]
         return Status.OK, PartStates(bytes(states), self._files.takes_parts), b""
-
-    def _note_reader(self, parts: list[Part], now: float, *, is_hit: bool) -> None:
-        """Record that a client is reading these parts, once for each value that this node has."""
-        value_ids = dict.fromkeys(part.id for part in parts if part in self._table.held_parts)
-        for value_id in value_ids:
-            self._table.values[value_id].note_use(now)
-            if is_hit:
-                self._note_hit(value_id, now)
 
     def _state_for_reader(self, part: Part, origin: Origin, now: float) -> PartState:
         """Return a part's state for a reader, who is sent elsewhere if the disk hangs."""
@@ -411,11 +404,6 @@ class PartService(Job):
         may_be_same_part = not existing.is_stored and existing.part.size_bytes > part.size_bytes
         return not may_be_same_part
 
-    def _find_part_of_any_size(self, part: Part) -> HeldPart | None:
-        """Return the part of the same value and number that this node has, whatever its size."""
-        value = self._table.values.get(part.id)
-        return None if value is None else value.find_part(part.number)
-
     def _handle_transfer_request(self, request: _TransferRequest, now: float) -> Answer | None:
         """Serve a request to read or write a part. Return None if the answer is sent later."""
         args = request.args
@@ -437,7 +425,11 @@ class PartService(Job):
             return refusal
 
         if not self._may_start_transfer(request.sender, now):
-            return self._defer_transfer(now)
+            # Too many transfers are running. QUEUED says that the disk itself has a backlog.
+            self._table.counts["transfers_deferred"] += 1
+            return _answer_with_state(
+                PartState.QUEUED if self._files.is_disk_busy(now) else PartState.BUSY
+            )
         if held_part is None:
             return self._reserve_and_transfer(request, now)
         return self._transfer(request, held_part, now)
@@ -454,39 +446,20 @@ class PartService(Job):
             can_read = state == PartState.STORED
             return None if can_read else _answer_with_state(state, held_part)
 
+        # A client that does not know a part's size yet announces an upper bound. So the same part
+        # may already be arriving under a larger size, and that version is removed. But a node that
+        # is only sending a copy waits for that write, as long as it is active.
         if held_part is None:
-            may_write = self._replace_oversized_reservation(request, now)
-            if not may_write:
-                return _answer_with_state(PartState.BUSY)
+            value = self._table.values.get(request.part.id)
+            unfinished_part = None if value is None else value.find_part(request.part.number)
+            if unfinished_part is not None:
+                if request.args.is_copy and unfinished_part.is_active(now, WRITER_HEAD_START_S):
+                    return _answer_with_state(PartState.BUSY)
+                self._table.remove(unfinished_part)
 
         state = self._state_for_writer(request.args, request.part, request.origin, now)
         can_write = state in (PartState.ABSENT, PartState.ARRIVING)
         return None if can_write else _answer_with_state(state, held_part)
-
-    def _replace_oversized_reservation(self, request: _TransferRequest, now: float) -> bool:
-        """Remove an unfinished version of a part before writing it. Return False to wait instead.
-
-        A client that does not know a part's size yet announces an upper bound. So the same part may
-        already be arriving under a larger size. A node that is only sending a copy waits for that
-        write, as long as it is active.
-        """
-        unfinished_part = self._find_part_of_any_size(request.part)
-        if unfinished_part is None:
-            return True
-        if request.args.is_copy and unfinished_part.is_active(now, WRITER_HEAD_START_S):
-            return False
-        self._table.remove(unfinished_part)
-        return True
-
-    def _defer_transfer(self, now: float) -> Answer:
-        """Tell a requester to ask again, because too many transfers are running.
-
-        The answer is QUEUED if the disk itself has a backlog of work, and BUSY otherwise.
-        """
-        self._table.counts["transfers_deferred"] += 1
-        return _answer_with_state(
-            PartState.QUEUED if self._files.is_disk_busy(now) else PartState.BUSY
-        )
 
     def _state_for_writer(
         self, args: MovePart, part: Part, origin: Origin, now: float
@@ -506,32 +479,21 @@ class PartService(Job):
         if is_absent and args.is_cheap and self._files.has_long_queue(now):
             return PartState.NO_DISK  # recomputing the value is quicker than waiting
 
-        state_of_silent_disk = self._state_if_disk_is_silent(args, origin, now)
+        # If the disk has stopped responding, the writer is sent to another node, unless it is
+        # willing to wait and its value is worth it.
+        compute_time_s = args.cost * args.value_bytes
+        patience_s = deadline_of(origin, now) - now
+        unresponsive_state = self._files.state_if_unresponsive(compute_time_s, patience_s, now)
         needs_writing = state in (PartState.ABSENT, PartState.ARRIVING)
-        if needs_writing and state_of_silent_disk is not None:
-            return state_of_silent_disk
+        if needs_writing and unresponsive_state is not None:
+            is_worth_waiting = unresponsive_state is PartState.BUSY
+            return PartState.BUSY if is_worth_waiting and args.is_patient else PartState.NO_DISK
 
         if state is PartState.ARRIVING:
             held_part = self._table.held_parts.get(part)
             if held_part is not None and _must_wait_for_other_writer(args, held_part, now):
                 return PartState.BUSY
         return state
-
-    def _state_if_disk_is_silent(
-        self, args: MovePart, origin: Origin, now: float
-    ) -> PartState | None:
-        """Return what to tell a writer if the disk has stopped responding, and otherwise None.
-
-        The writer is sent to another node, unless it is willing to wait and its value is worth it.
-        """
-        compute_time_s = args.cost * args.value_bytes
-        patience_s = deadline_of(origin, now) - now
-        state = self._files.state_if_unresponsive(compute_time_s, patience_s, now)
-        if state is None:
-            return None
-
-        is_worth_waiting = state is PartState.BUSY
-        return PartState.BUSY if is_worth_waiting and args.is_patient else PartState.NO_DISK
 
     def _reserve_and_transfer(self, request: _TransferRequest, now: float) -> Answer | None:
         """Make room for a new part, and begin to write it. Return None to answer later."""
@@ -544,11 +506,24 @@ class PartService(Job):
         # room. A value's last copy is exempt, and is recognized by its higher eviction limit.
         is_last_copy = args.is_copy and args.evicts > Evicts.LESSER
         is_extra_copy = self.extras.includes(part) and not is_last_copy
-        refusal = self._check_admission(request, value, is_extra_copy=is_extra_copy)
-        if refusal is not None:
-            return _answer_with_state(refusal)
 
-        state, evicted_count = self._make_room_for(request, value, now)
+        # Some parts are refused without any eviction.
+        if self.room.refuse_if_over_quota(value, args.value_bytes):
+            return _answer_with_state(PartState.OVER_QUOTA)
+        budget = self._store.budget
+        needed_bytes = disk_bytes_of(part)
+        if is_extra_copy and not budget.admits_extra_copy(needed_bytes, value.band):
+            return _answer_with_state(PartState.NO_ROOM)
+        if budget.would_use_write_reserve(needed_bytes, value.band, args.evicts):
+            return _answer_with_state(PartState.NO_ROOM)
+
+        # Make room, and count the values that are evicted for it.
+        evictions_before = self._table.counts["large_values_evicted"]
+        if args.is_copy and self._copy_rules.is_repair(args.evicts):
+            # What a repair evicts may be lost because of a fault, and has to be reported.
+            self._store.missing.note_copy(part.size_bytes, now, is_offer=True)
+        state = self.room.make_room(value, part, args.evicts, now)
+        evicted_count = self._table.counts["large_values_evicted"] - evictions_before
         if state is not PartState.READY:
             return _add_evictions_and_pause(_answer_with_state(state), evicted_count)
 
@@ -565,34 +540,6 @@ class PartService(Job):
         if answer is None:
             return None
         return _add_evictions_and_pause(answer, evicted_count, pause_ms)
-
-    def _make_room_for(
-        self, request: _TransferRequest, value: LargeValue, now: float
-    ) -> tuple[PartState, int]:
-        """Make room for a new part. Return its state, and how many values were evicted for it."""
-        args = request.args
-        evictions_before = self._table.counts["large_values_evicted"]
-        if args.is_copy and self._copy_rules.is_repair(args.evicts):
-            # What a repair evicts may be lost because of a fault, and has to be reported.
-            self._store.missing.note_copy(request.part.size_bytes, now, is_offer=True)
-
-        state = self.room.make_room(value, request.part, args.evicts, now)
-        return state, self._table.counts["large_values_evicted"] - evictions_before
-
-    def _check_admission(
-        self, request: _TransferRequest, value: LargeValue, *, is_extra_copy: bool
-    ) -> PartState | None:
-        """Return why a new part is refused without any eviction, or None if it is not."""
-        if self.room.refuse_if_over_quota(value, request.args.value_bytes):
-            return PartState.OVER_QUOTA
-
-        budget = self._store.budget
-        needed_bytes = disk_bytes_of(request.part)
-        if is_extra_copy and not budget.admits_extra_copy(needed_bytes, value.band):
-            return PartState.NO_ROOM
-        if budget.would_use_write_reserve(needed_bytes, value.band, request.args.evicts):
-            return PartState.NO_ROOM
-        return None
 
     def _transfer(
         self, request: _TransferRequest, held_part: HeldPart, now: float
@@ -641,17 +588,13 @@ class PartService(Job):
                 answer = _answer_with_progress(request.args, held_part, outcome.data)
             else:
                 answer = _answer_with_state(PartState.FAILED)
-            self._answer_late(request.origin, answer)
+
+            # The answer does not await the replicas. Parts never change, so neither replication nor
+            # a new owner can invalidate it.
+            self._outbox.append(Release(request.origin, answer, is_good=True))
 
         has_begun = self._files.start_transfer(held_part, command, on_done, now, request.sender)
         return None if has_begun else _answer_with_state(PartState.FAILED)
-
-    def _answer_late(self, origin: Origin, answer: Answer) -> None:
-        """Send the answer to a request that has waited for the disk, without awaiting replicas.
-
-        Parts never change, so neither replication nor a new owner can invalidate the answer.
-        """
-        self._outbox.append(Release(origin, answer, is_good=True))
 
     # --- channels ---------------------------------------------------------------------------------
 
@@ -660,7 +603,12 @@ class PartService(Job):
 
         A transfer also counts while its requester has a ticket for it, but has not connected yet.
         """
-        self._drop_expired_tickets(now)
+        # Forget the tickets whose requesters have not connected in time.
+        expired_numbers = [
+            number for number, ticket in self._unused_tickets.items() if ticket.expires <= now
+        ]
+        for number in expired_numbers:
+            del self._unused_tickets[number]
 
         transfers_by_application = Counter(
             [ticket.sender.application for ticket in self._unused_tickets.values()]
@@ -672,14 +620,6 @@ class PartService(Job):
         # The limit depends on the node's memory, and applications get fair shares of it.
         max_transfers = self._store.memory.transfers(MAX_TRANSFERS)
         return may_take(transfers_by_application, sender.application, max_transfers)
-
-    def _drop_expired_tickets(self, now: float) -> None:
-        """Forget the authorized transfers whose requesters have not connected in time."""
-        expired_numbers = [
-            number for number, ticket in self._unused_tickets.items() if ticket.expires <= now
-        ]
-        for number in expired_numbers:
-            del self._unused_tickets[number]
 
     def _issue_ticket(
         self, args: MovePart, held_part: HeldPart, command: ColdMovePart, sender: Sender, now: float
@@ -706,14 +646,8 @@ class PartService(Job):
             )
             return packed_ticket
 
-        self._start_on_open_channel(args, held_part, command, sender, now)
-        return packed_ticket
-
-    def _start_on_open_channel(
-        self, args: MovePart, held_part: HeldPart, command: ColdMovePart, sender: Sender, now: float
-    ) -> None:
-        """Begin a transfer at once. While it runs, keep its ticket for retries of the request."""
-
+        # The channel is open, so the transfer begins at once. While it runs, its ticket is kept for
+        # retries of the request.
         def forget_ticket(outcome: ColdPartDone | None, now: float) -> None:
             self._tickets_in_use.pop(args, None)
 
@@ -721,6 +655,7 @@ class PartService(Job):
         has_begun = self._files.start_transfer(held_part, command, forget_ticket, now, sender)
         if not has_begun:
             self._tickets_in_use.pop(args, None)
+        return packed_ticket
 
     def connected(self, number: bytes, descriptor: int, now: float) -> None:
         """Begin the transfer on a new connection, if it has presented a valid ticket's number."""
