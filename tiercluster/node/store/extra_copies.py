@@ -159,12 +159,8 @@ class ExtraCopies:
                     skipped_rows += 1
                     continue
 
-                self._evict_in_next_commit(row_id, slot)
+                ledger.rows_to_evict_first[row_id] = ledger.next_commit
+                # From now on, a miss in this slot must ask the other nodes. A read may find the
+                # row gone before the commit is reported.
+                self._store.completeness.note_partly_stored((slot,))
                 freed_bytes += self._store.budget.disk_bytes_of_rows(bytes_of_worth(worth))
-
-    def _evict_in_next_commit(self, row_id: int, slot: int) -> None:
-        ledger = self._store.ledger_index
-        ledger.rows_to_evict_first[row_id] = ledger.next_commit
-        # From now on, a miss in this slot must ask the other nodes. A read may find the row gone
-        # before the commit is reported.
-        self._store.completeness.note_partly_stored((slot,))

@@ -183,11 +183,9 @@ class Losses(Job):
             own_id = self.view.node
             self._absence_reports[own_id] = self._make_report(own_id, Whereabouts.AWAY)
 
-        self._report_slots_of_absent_nodes(slots - slots_on_own_disk)
-
-    def _report_slots_of_absent_nodes(self, slots: frozenset[int]) -> None:
-        """Report the absent nodes that would store these slots. A slot without any is lost."""
-        holders_per_slot = list(_absent_holders(self.view.map, slots))
+        # Report the absent nodes that would store the other slots. A slot without any is lost.
+        other_slots = slots - slots_on_own_disk
+        holders_per_slot = list(_absent_holders(self.view.map, other_slots))
         absent_members = {node for holders in holders_per_slot for node in holders}
         for node in sorted(absent_members):
             self._absence_reports[node] = self._make_report(node, Whereabouts.AWAY)
@@ -213,13 +211,12 @@ class Losses(Job):
         has_lost_rows = self._may_have_rows and not self.store.ledger_index.has_kept_rows
         if has_lost_rows:
             yield self._make_report(me.id, Whereabouts.GONE)
-        elif not self._is_restoring_copies(me):
-            yield self._make_report(me.id, Whereabouts.BACK)
+            return
 
-    def _is_restoring_copies(self, me: Member) -> bool:
-        """Return whether this node has yet to make its rows readable, or to pass them on."""
+        # The copies are back once this node has made its rows readable, and has passed them on.
         has_hidden_rows = self.store.ledger_index.suspended_slots
-        return bool(_is_away(me) or me.guest_slots or has_hidden_rows)
+        if not (_is_away(me) or me.guest_slots or has_hidden_rows):
+            yield self._make_report(me.id, Whereabouts.BACK)
 
     def _make_report(self, node: str, whereabouts: Whereabouts) -> LastCopies:
         view = self.view
@@ -297,7 +294,12 @@ class Losses(Job):
         collector = self.parts.collector
 
         # First ask the nodes that should have each part, and then all others.
-        stored_elsewhere = yield from self._find_on_assigned_nodes(parts)
+        placement = self.files.placement
+        questions = [(node, part) for part in parts for node in placement.members(part)]
+        states = yield from self.parts.replicator.find(questions, placement)
+        stored_elsewhere = {
+            part for (_, part), state in states.items() if state == PartState.STORED
+        }
         not_found = [part for part in parts if part not in stored_elsewhere]
         found_nowhere = yield from collector.find_parts_on_no_node(not_found, _STATES_WITHOUT_PART)
 
@@ -313,16 +315,13 @@ class Losses(Job):
             elif self._is_no_longer_needed(part, entries[part.key]):
                 del missing_parts[part]
             elif part in found_nowhere:
-                self._record_lost_value(part.id, missing_parts.pop(part))
+                cause = missing_parts.pop(part)
+                if part.id not in self._lost_ids:  # count each value at most once in a pass
+                    self._lost_ids.add(part.id)
+                    self._missing.count_loss(cause)
+                    collector.mark_dead(part.id, "large_values_lost")
 
         return {part.id for part in parts if part in missing_parts}
-
-    def _find_on_assigned_nodes(self, parts: list[Part]) -> Steps[set[Part]]:
-        """Ask the nodes that should have these parts, and return the parts that any of them has."""
-        placement = self.files.placement
-        questions = [(node, part) for part in parts for node in placement.members(part)]
-        states = yield from self.parts.replicator.find(questions, placement)
-        return {part for (_, part), state in states.items() if state == PartState.STORED}
 
     def _is_no_longer_needed(self, part: Part, entry: Entry) -> bool:
         """Return whether a missing part need not be reported as a loss, given its key's entry.
@@ -335,13 +334,6 @@ class Losses(Job):
         manifest = manifest_in(entry.value, entry.flags) if entry else None
         was_replaced_or_deleted = manifest is None or manifest.id != part.id
         return was_replaced_or_deleted or self.store.parts.is_dead(part.id)
-
-    def _record_lost_value(self, value_id: bytes, cause: Loss) -> None:
-        """Count a large value as lost, at most once in a pass, and have its parts removed."""
-        if value_id not in self._lost_ids:
-            self._lost_ids.add(value_id)
-            self._missing.count_loss(cause)
-            self.parts.collector.mark_dead(value_id, "large_values_lost")
 
 
 def _absent_holders(tier_map: TierMap, slots: Iterable[int]) -> Iterator[set[str]]:

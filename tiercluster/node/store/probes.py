@@ -305,46 +305,32 @@ class RoutineProbes(Job):
         history.probes += 1
 
         if isinstance(outcome, Failure):
-            counts_as_failure = self._handle_failed_probe(tier_index, outcome, now)
-            if counts_as_failure:
-                self._count_failure(tier_index, history, outcome, now)
+            # A full or read-only disk starts the same recovery as after a failed write, such as
+            # shrinking the tier (REALLOCATE).
+            if outcome.kind in _FAILURES_WITH_RECOVERY:
+                strategy = self.recovery.failed(
+                    tier_index, outcome, now, FailedOperation(is_write=True)
+                )
+                if tier_index == COLD and strategy is Strategy.REALLOCATE:
+                    # Usually the next write shrinks the log, but an idle node may never have one.
+                    trim(self.store, self.cold_queue, self.store.budget.log_limit_bytes, now)
+
+            # Count the failure, and take the tier out of service if too many probes have failed.
+            is_expected = tier.is_read_only and outcome.kind is FailureKind.READ_ONLY
+            if outcome.counts and not is_expected:
+                tier.count_error(outcome, now)
+                history.failures += 1
+                max_failures = max(limits.trip_failures, limits.trip_rate * history.probes)
+                if history.failures >= max_failures:
+                    summary = f"{history.failures} of {history.probes} probes failed"
+                    detail = f"{outcome.detail}; {summary}"
+                    self._tier_health.trip(tier_index, Failure(outcome.kind, detail), now)
         else:
             self.recovery.succeeded(tier_index, is_write=True, now=now)
 
         is_healthy = history.failures < limits.trip_rate * history.probes
         if is_healthy:
             self._reset_history(tier_index, now)
-
-    def _count_failure(
-        self, tier_index: TierIndex, history: _ProbeHistory, failure: Failure, now: float
-    ) -> None:
-        """Count a failed probe, and take the tier out of service if too many have failed."""
-        self._tier_health.tiers[tier_index].count_error(failure, now)
-        history.failures += 1
-
-        limits = self._limits[tier_index]
-        max_failures = max(limits.trip_failures, limits.trip_rate * history.probes)
-        if history.failures >= max_failures:
-            detail = f"{failure.detail}; {history.failures} of {history.probes} probes failed"
-            self._tier_health.trip(tier_index, Failure(failure.kind, detail), now)
-
-    def _handle_failed_probe(self, tier_index: TierIndex, failure: Failure, now: float) -> bool:
-        """Handle a failed probe, and return whether it counts toward taking the tier out of use.
-
-        A full or read-only disk starts the same recovery as after a failed write, such as shrinking
-        the tier (REALLOCATE).
-        """
-        if failure.kind in _FAILURES_WITH_RECOVERY:
-            strategy = self.recovery.failed(
-                tier_index, failure, now, FailedOperation(is_write=True)
-            )
-            if tier_index == COLD and strategy is Strategy.REALLOCATE:
-                # Usually the next write shrinks the log, but an idle node may never have one.
-                trim(self.store, self.cold_queue, self.store.budget.log_limit_bytes, now)
-
-        is_read_only = self._tier_health.tiers[tier_index].is_read_only
-        is_expected = is_read_only and failure.kind is FailureKind.READ_ONLY
-        return failure.counts and not is_expected
 
 
 class ReadOnlyProber(Job):

@@ -115,25 +115,19 @@ class Reclaimer(Job):
 
         # Shrink the log of ordinary entries, once those of deleted namespaces are marked as dead.
         yield from wait_until(lambda: not store.packed.leaves_to_release)
-        yield from self._compact_log()
+        log = store.log
+        budget = store.budget
+        dead_bytes = budget.log_bytes - budget.live_log_bytes
+        if MIN_DEAD_DIVISOR * dead_bytes > budget.log_bytes:  # enough of it is dead
+            yield from self._drop_dead_files()  # so that the moved entries begin a new file
+            self.second_chance.compact(log.end)
+            yield from wait_until(lambda: not self.second_chance.is_compacting)
+            yield from self._drop_dead_files()
 
         # Shrink the ledger, the database of persistent entries.
         self.ledger_writer.shrink()
         yield from wait_until(lambda: not self.ledger_writer.is_shrinking)
         self._last_ended_round = number
-
-    def _compact_log(self) -> Steps[None]:
-        """Rewrite the log's live entries and delete its old files, if enough of it is dead."""
-        log = self.store.log
-        budget = self.store.budget
-        dead_bytes = budget.log_bytes - budget.live_log_bytes
-        if MIN_DEAD_DIVISOR * dead_bytes <= budget.log_bytes:
-            return
-
-        yield from self._drop_dead_files()  # so that the entries that are moved begin a new file
-        self.second_chance.compact(log.end)
-        yield from self._task.until(lambda: not self.second_chance.is_compacting)
-        yield from self._drop_dead_files()
 
     def _drop_dead_files(self) -> Steps[None]:
         yield from self._task.until(lambda: self.store.is_disk_writable)

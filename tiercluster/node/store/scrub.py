@@ -142,21 +142,19 @@ class LightScrub(_Scrub):
             yield from self._task.until(self._is_due)
             # Each page has parts of all ages. So if another program deletes old files, the very
             # first page reveals that.
-            yield from self._check_files(parts[page_number::page_count])
+            page = parts[page_number::page_count]
+            stored_parts = [held_part for held_part in page if held_part.is_stored]
+            self._throttle.spend(estimate_work_s(checks=len(stored_parts)), self._task.now)
+
+            encoded_parts = cbor2.dumps([held_part.part.pack() for held_part in stored_parts])
+            outcome = yield from self._run_command(partial(ColdCheckParts, parts=encoded_parts))
+            if isinstance(outcome, ColdPartDone) and self._may_read:
+                # The answer has one byte for each part, which is nonzero if its file is damaged.
+                self._files.discard_damaged(compress(stored_parts, outcome.data))
+
             self._next_command_at = self._task.now + PAGE_PAUSE_S
 
         self._is_pass_hurried = False
-
-    def _check_files(self, page: list[HeldPart]) -> Steps[None]:
-        """Have the cold process check these parts, and drop those with a missing or short file."""
-        stored_parts = [held_part for held_part in page if held_part.is_stored]
-        self._throttle.spend(estimate_work_s(checks=len(stored_parts)), self._task.now)
-
-        encoded_parts = cbor2.dumps([held_part.part.pack() for held_part in stored_parts])
-        outcome = yield from self._run_command(partial(ColdCheckParts, parts=encoded_parts))
-        if isinstance(outcome, ColdPartDone) and self._may_read:
-            # The answer has one byte for each part, which is nonzero if its file is damaged.
-            self._files.discard_damaged(compress(stored_parts, outcome.data))
 
 
 class DeepScrub(_Scrub):
@@ -218,8 +216,13 @@ class DeepScrub(_Scrub):
 
     def _run_pass(self, now: float) -> Steps[None]:
         """Verify every part and every row on the disk once, slot by slot."""
+        # A pass's position is not saved, so a node that restarts daily and always began at slot 0
+        # would never reach the last slots. Instead, the first slot rotates with the wall clock,
+        # once in ROTATION_S. That is slower than a pass advances, so no slot is skipped.
         if self._first_slot is None:
-            self._first_slot = self._slot_for_wall_time(now)
+            wall_time = self._wall.stamp(now).wall
+            rotations = wall_time / ROTATION_S
+            self._first_slot = int(rotations * SLOTS) % SLOTS
 
         yield from self._task.until(self._is_due)
         parts_by_slot = yield from self._parts_by_slot()
@@ -232,17 +235,6 @@ class DeepScrub(_Scrub):
             remaining_hashes = ALL_KEY_HASHES
             while remaining_hashes and slot in self._store.ledger_index.index.leaves:
                 remaining_hashes = yield from self._verify_rows(slot, remaining_hashes)
-
-    def _slot_for_wall_time(self, now: float) -> int:
-        """Return the slot at which a new process begins to scrub.
-
-        A pass's position is not saved, so a node that restarts daily and always began at slot 0
-        would never reach the last slots. Instead, the first slot rotates with the wall clock, once
-        in ROTATION_S. That is slower than a pass advances, so no slot is skipped.
-        """
-        wall_time = self._wall.stamp(now).wall
-        rotations = wall_time / ROTATION_S
-        return int(rotations * SLOTS) % SLOTS
 
     def _count_read(self, size_bytes: int, work_s: float) -> None:
         """Count a read, and schedule the next one so that a whole pass takes about PASS_S.
@@ -315,7 +307,11 @@ class DeepScrub(_Scrub):
             if not (isinstance(outcome, ColdBlocks) and self._may_read):
                 break
 
-            self._count_row_reads(outcome, only_metadata=only_metadata)
+            # Only the rows' values count as bytes verified.
+            size_bytes = sum(len(content) for content in outcome.blocks if content)
+            work_s = estimate_work_s(size_bytes, len(outcome.blocks))
+            self._count_read(0 if only_metadata else size_bytes, work_s)
+
             if outcome.damaged:
                 self._tier.request_probe()
             elif ledger.is_evicting:
@@ -329,12 +325,6 @@ class DeepScrub(_Scrub):
                     only_this_hash = range(row.key_hash, row.key_hash + 1)
                     self._store.discard_damaged(slot, row.address, only_this_hash)
         return remaining_hashes
-
-    def _count_row_reads(self, outcome: ColdBlocks, *, only_metadata: bool) -> None:
-        """Count the work of reading a page of rows. Only their values count as bytes verified."""
-        size_bytes = sum(len(content) for content in outcome.blocks if content)
-        work_s = estimate_work_s(size_bytes, len(outcome.blocks))
-        self._count_read(0 if only_metadata else size_bytes, work_s)
 
     def _choose_page(self, slot: int, key_hashes: range) -> tuple[dict[int, _Row], range]:
         """Choose the next unexpired rows to verify, from the start of the range ``key_hashes``.

@@ -223,8 +223,21 @@ class SlowDisk(Job):
             self._investigation = _Investigation(slow_since=now, next_test_at=now)
 
         is_due = self._investigation is not None and now >= self._investigation.next_test_at
-        if (is_due or self._is_peer_waiting) and not self._is_testing:
-            self._start_test(now)
+        if self._is_testing or not (is_due or self._is_peer_waiting):
+            return
+
+        self._is_testing = True
+        self._is_peer_waiting = False
+
+        # A disk that was taken out has rested, and must show that it stays fast.
+        me = self._view.me
+        is_out_as_slow = me is not None and me.tier(Tier.COLD).is_slow
+        test = ColdSpeedTest(request_id=0, is_sustained=is_out_as_slow)
+        self._queue.transfer(test, self._test_ended, now, SLOW_COMMAND_TIMEOUT_S)
+
+        # Our test may queue behind a long backlog, so the peers run theirs meanwhile.
+        if self._investigation is not None:
+            self._ask_peers(self._investigation, now)
 
     # --- findings -------------------------------------------------------------------------------
 
@@ -244,27 +257,25 @@ class SlowDisk(Job):
         if me is None or not me.tier(Tier.COLD).is_readable:
             return None
 
-        if self._investigation is not None and self._investigation.has_stayed_slow(now):
-            return self._report_speed_tests(self._investigation, me)
+        investigation = self._investigation
+        if investigation is not None and investigation.has_stayed_slow(now):
+            match investigation.verdict:
+                case _Verdict.FAR_SLOWER:
+                    reason = self._reason_to_keep_disk(me)
+                case _Verdict.SLOW:
+                    reason = f"fewer than {MIN_PEERS} other nodes have reported their disks' speed"
+                case _:
+                    reason = "the disks of other nodes are not much faster"
+            return SlowDiskReport(
+                stays_because=reason,
+                slowness=investigation.slow_result,
+                peers_slowness=investigation.peers_slowness,
+            )
+
         if self._lagging_since is not None and now >= self._lagging_since + MIN_SLOW_PERIOD_S:
             reason = self._reason_to_keep_disk(me) or "no speed test has confirmed that it is slow"
             return SlowDiskReport(stays_because=reason)
         return None
-
-    def _report_speed_tests(self, investigation: _Investigation, me: Member) -> SlowDiskReport:
-        """Build the report about a disk whose tests were slow, with why it stays in service."""
-        match investigation.verdict:
-            case _Verdict.FAR_SLOWER:
-                reason = self._reason_to_keep_disk(me)
-            case _Verdict.SLOW:
-                reason = f"fewer than {MIN_PEERS} other nodes have reported their disks' speed"
-            case _:
-                reason = "the disks of other nodes are not much faster"
-        return SlowDiskReport(
-            stays_because=reason,
-            slowness=investigation.slow_result,
-            peers_slowness=investigation.peers_slowness,
-        )
 
     def _needs_investigation(self) -> bool:
         """Return whether the disk is suspected to be slow, and the cluster could do without it."""
@@ -293,21 +304,6 @@ class SlowDisk(Job):
         return refusal_of_slow(self._view.map, TierRef(me.id, Tier.COLD))
 
     # --- speed tests ----------------------------------------------------------------------------
-
-    def _start_test(self, now: float) -> None:
-        """Start a speed test. During an investigation, also ask the peers for their results."""
-        self._is_testing = True
-        self._is_peer_waiting = False
-
-        # A disk that was taken out has rested, and must show that it stays fast.
-        me = self._view.me
-        is_out_as_slow = me is not None and me.tier(Tier.COLD).is_slow
-        test = ColdSpeedTest(request_id=0, is_sustained=is_out_as_slow)
-        self._queue.transfer(test, self._test_ended, now, SLOW_COMMAND_TIMEOUT_S)
-
-        # Our test may queue behind a long backlog, so the peers run theirs meanwhile.
-        if self._investigation is not None:
-            self._ask_peers(self._investigation, now)
 
     def _test_ended(self, outcome: ColdResult, now: float) -> None:
         """Record the outcome of a speed test. If the disk was slow, ask the peers again."""

@@ -527,12 +527,7 @@ class PackedIndex:
                 dead_positions.append(position)
 
         addresses = [self.address(leaf.locations[position]) for position in dead_positions]
-        self._remove_positions(slot, leaf, dead_positions)
-        return addresses
-
-    def _remove_positions(self, slot: int, leaf: Leaf, positions: list[int]) -> None:
-        """Remove the index entries at these positions of a leaf, which are in ascending order."""
-        for position in reversed(positions):
+        for position in reversed(dead_positions):
             del (
                 leaf.key_hashes[position],
                 leaf.locations[position],
@@ -540,9 +535,10 @@ class PackedIndex:
                 leaf.sizes[position],
                 leaf.stems[position],
             )
-        self.count -= len(positions)
+        self.count -= len(dead_positions)
         leaf.earliest = min(leaf.expiries, default=math.inf)
 
         # An empty leaf is removed, except for the slot's first one, which begins at hash 0.
         if leaf.first != 0 and not leaf.key_hashes:
             self.leaves[slot].remove(leaf)
+        return addresses
