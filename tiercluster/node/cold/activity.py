@@ -92,7 +92,13 @@ class ActivityReporter:
         time.sleep(REPORT_S)
 
         activity = self._get_activity()  # the unanswered commands, and the running disk operations
-        self._age_operations(activity.operations)
+
+        # Add one interval to the age of each running operation, and forget the others. The clock is
+        # not used, or a pause of the whole process would make an operation look slow.
+        self._age_s_by_operation = {
+            operation: self._age_s_by_operation.get(operation, 0.0) + REPORT_S
+            for operation in activity.operations
+        }
 
         # A busy node sends many short commands, so this process may look idle at any single moment.
         # Commands that came and went during the interval therefore count as work too.
@@ -112,16 +118,6 @@ class ActivityReporter:
         )
         self._send(report)
         return True
-
-    def _age_operations(self, running_operations: frozenset[object]) -> None:
-        """Add one interval to the age of each running disk operation, and forget the others.
-
-        The clock is not used, or a pause of the whole process would make an operation look slow.
-        """
-        self._age_s_by_operation = {
-            operation: self._age_s_by_operation.get(operation, 0.0) + REPORT_S
-            for operation in running_operations
-        }
 
     def _wait_for_simulated_delay(self) -> None:
         """Wait for any delay that a test has injected, in steps, as it may change meanwhile."""

@@ -294,18 +294,16 @@ class ColdStore:
                 is_disk_full = from_oserror(error).kind is FailureKind.NO_SPACE
                 if not is_disk_full or not segments:
                     raise
-            self._make_room_for_marker(log, len(index))
 
-    def _make_room_for_marker(self, log: BlockLog, marker_bytes: int) -> None:
-        """Evict the oldest blocks, to free as much as the half-written marker file still needs."""
-        written_bytes = _size_of(os.path.join(self._path, f"{MARKER_NAME}.new"))
-        missing_bytes = max(1, marker_bytes - written_bytes)
-        # Appending no blocks only evicts down to the given capacity.
-        log.append((), capacity_bytes=max(0, log.size_bytes - missing_bytes))
-        if log.size_bytes == 0:
-            raise OSError(
-                errno.ENOSPC, "no room for the marker file, even after evicting all blocks"
-            )
+            # Evict the oldest blocks, to free as much as the half-written marker file still needs.
+            written_bytes = _size_of(os.path.join(self._path, f"{MARKER_NAME}.new"))
+            missing_bytes = max(1, len(index) - written_bytes)
+            # Appending no blocks only evicts down to the given capacity.
+            log.append((), capacity_bytes=max(0, log.size_bytes - missing_bytes))
+            if log.size_bytes == 0:
+                raise OSError(
+                    errno.ENOSPC, "no room for the marker file, even after evicting all blocks"
+                )
 
     def release(self) -> None:
         """Close all files without flushing the log. Only closing SQLite may wait for the disk."""
@@ -452,17 +450,6 @@ class ColdStore:
         self.close_ledger()
         remove_ledger(self._path)
 
-    def _reopen_ledger(self, commits: range) -> None:
-        """Reopen the ledger, or delete it if it is not the expected one.
-
-        It is kept only if it is intact, and the number of its last commit is in ``commits``.
-        """
-        with suppress(Damaged):
-            if commits and self.has_ledger:
-                self._ledger = _retry_once_if_damaged(partial(LedgerFile, self._path))
-        if self._ledger is None or self._ledger.last_commit not in commits:
-            self._remove_ledger()
-
     # --- health ---------------------------------------------------------------------------------
 
     def check(self) -> Failure | None:
@@ -568,7 +555,24 @@ class ColdStore:
         if not os.path.isdir(required_directory):
             raise gone(f"{required_directory} is missing")
 
-        self._reopen(expected_commits)
+        self.release()
+        directory = self._open_directory()
+        try:
+            # The ledger is kept only if it is intact, and ends with an expected commit.
+            with suppress(Damaged):
+                if expected_commits and self.has_ledger:
+                    self._ledger = _retry_once_if_damaged(partial(LedgerFile, self._path))
+            if self._ledger is None or self._ledger.last_commit not in expected_commits:
+                self._remove_ledger()
+
+            # The log is kept if the same disk has come back, as after a remount.
+            if self._log is not None and self._is_same_store(directory):
+                remove_marker(self._path)  # An open store must not look cleanly shut down.
+            else:
+                self._start_empty(directory)
+        except BaseException:
+            self.release()
+            raise
 
     def _is_open_on_original_disk(self) -> bool:
         """Return whether the store is open, and its directory still has our identity file.
@@ -582,24 +586,6 @@ class ColdStore:
             return directory.has_identity(*self._identity)
         except Damaged:
             return False
-
-    def _reopen(self, expected_commits: range) -> None:
-        """Reopen the store after a disk failure, and keep the data that is still the node's own.
-
-        The log is kept if the same disk has come back, as after a remount. The ledger is kept if
-        the number of its last commit is in ``expected_commits``.
-        """
-        self.release()
-        directory = self._open_directory()
-        try:
-            self._reopen_ledger(expected_commits)
-            if self._log is not None and self._is_same_store(directory):
-                remove_marker(self._path)  # An open store must not look cleanly shut down.
-            else:
-                self._start_empty(directory)
-        except BaseException:
-            self.release()
-            raise
 
     def _is_same_store(self, directory: ColdDirectory) -> bool:
         try:

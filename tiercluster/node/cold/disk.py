@@ -145,9 +145,12 @@ class Flusher:
     def _run(self) -> None:
         """Flush the queued ranges of files (extents) to the disk, until the queue is empty."""
         while True:
-            extent = self._take_next_extent()
-            if extent is None:
-                return
+            with self._changed:
+                if not self._waiting:
+                    self._is_running = False
+                    self._changed.notify_all()
+                    return
+                extent = self._waiting.popleft()
 
             with self._operations.running(is_bulk=True):  # lets other threads see this I/O
                 error = _flush(extent)
@@ -158,15 +161,6 @@ class Flusher:
                 self._flushed_bytes += extent.size
                 self.flushes += 1
                 self._changed.notify_all()  # Writers may be waiting for the queue to shrink.
-
-    def _take_next_extent(self) -> _Extent | None:
-        """Return the next range to flush, or mark the flusher idle and return None."""
-        with self._changed:
-            if self._waiting:
-                return self._waiting.popleft()
-            self._is_running = False
-            self._changed.notify_all()
-            return None
 
 
 class FairSemaphore:

@@ -180,8 +180,20 @@ class LedgerTables:
             self._run("BEGIN")
             (state,) = self._run(_SELECT_STATE)
             last_commit, last_row, base_priority, written_bytes, header, earlier_processes = state
-            processes = self._record_process(process, earlier_processes.split())
-            self._forget_incomplete_parts(is_complete)
+
+            # If there are too many processes, drop the oldest, except for the very first: the tier
+            # map names that one until a later process has joined the cluster.
+            processes = list(dict.fromkeys([*earlier_processes.split(), process]))
+            excess_count = len(processes) - MAX_PROCESSES
+            if excess_count > 0:
+                del processes[1 : 1 + excess_count]
+            self._run("UPDATE state SET processes = ?", (" ".join(processes),))
+
+            # Check the parts that were not synced yet, and delete the records of damaged ones.
+            unsynced = self._run("SELECT name, part FROM parts WHERE NOT is_synced").fetchall()
+            incomplete = [(name,) for name, part in unsynced if not is_complete(part)]
+            self._connection.executemany("DELETE FROM parts WHERE name = ?", incomplete)
+            self._run("UPDATE parts SET is_synced = 1 WHERE NOT is_synced")
 
         part_rows = self._run("SELECT part, cost, hits, priority, stamp, lease FROM parts")
         part_pages = in_pages(part_rows)  # compressed, because there may be very many
@@ -195,26 +207,6 @@ class LedgerTables:
             ranking=(base_priority, written_bytes),
             lowest=self._lowest_rank,
         )
-
-    def _record_process(self, process: str, earlier_processes: list[str]) -> list[str]:
-        """Add a process to those that have opened the ledger, and return the new list."""
-        processes = list(dict.fromkeys([*earlier_processes, process]))
-
-        # If there are too many, drop the oldest, except for the very first: the tier map names
-        # that one until a later process has joined the cluster.
-        excess_count = len(processes) - MAX_PROCESSES
-        if excess_count > 0:
-            del processes[1 : 1 + excess_count]
-
-        self._run("UPDATE state SET processes = ?", (" ".join(processes),))
-        return processes
-
-    def _forget_incomplete_parts(self, is_complete: Callable[[bytes], bool]) -> None:
-        """Check the parts that were not synced yet, and delete the records of damaged ones."""
-        unsynced = self._run("SELECT name, part FROM parts WHERE NOT is_synced").fetchall()
-        incomplete = [(name,) for name, part in unsynced if not is_complete(part)]
-        self._connection.executemany("DELETE FROM parts WHERE name = ?", incomplete)
-        self._run("UPDATE parts SET is_synced = 1 WHERE NOT is_synced")
 
     @property
     def _lowest_rank(self) -> Rank:
@@ -309,51 +301,56 @@ class LedgerTables:
         """
         blocks = [self._encode_columns(put) for put in commit.puts]
         new_bytes = sum(_stored_bytes(block) for block in blocks)
-        self._set_removal_limits(commit, new_bytes)
+
+        # Limit what the commit may remove, so that it stays quick. Making room for its new rows is
+        # always allowed.
+        max_removed_rows, max_removed_bytes = commit.removals
+        self._removable_rows = min(max_removed_rows, commit.max_rows) + len(commit.puts)
+        self._removable_bytes = max_removed_bytes + new_bytes
 
         with self._connection:
             self._run("BEGIN")
             # A retry keeps the list of removed rows, because the node has not received it yet.
             if not commit.is_retry:
-                self._forget_previously_removed_rows()
+                self._run("DELETE FROM removed WHERE true")  # writes nothing if it is empty
 
             # The entries that store the versions of tags are evicted in the order of their use.
             newest_tag_priority = self._newest_tag_priority
             puts = _with_tag_priorities(commit.puts, newest_tag_priority)
 
+            # Record the slots in which the node may have missed writes. Their rows stay hidden
+            # until a later commit confirms them, by updating their `checked_in`.
+            self._insert("gaps", [(slot, commit.number) for slot in commit.gaps])
+
             # Update the existing rows.
-            self._record_missed_writes(commit)
             self._apply_deletes_and_expiries(commit)
             self._update_eviction_order(commit, newest_tag_priority)
 
-            # Make room.
-            self._remove_expired_rows(commit)
+            # Make room. 9e999 is SQLite's infinity, the expiry of a row that never expires.
+            self._remove_rows(
+                "WHERE expires < 9e999 AND expires <= :before", before=commit.expired_before
+            )
             self._remove_unconfirmed_rows(commit)
             base_priority = self._evict(commit, puts, max_bytes=commit.max_bytes - new_bytes)
 
             # Add the new rows.
             self._insert_entries(puts, blocks, commit)
             self._record_parts(commit)
-            self._save_state(commit, puts, base_priority)
 
-        return self._summarize_commit(base_priority)
+            # Store the counters, and any new header, from which the next process will continue.
+            highest_row_number = max([put.id & ROW_MASK for put in puts], default=0)
+            self._run(
+                "UPDATE state SET last_commit = ?, last_row = max(last_row, ?)",
+                (commit.number, highest_row_number),
+            )
+            _, written, _ = commit.ranking
+            self._run("UPDATE state SET clock = ?, written = ?", (base_priority, written))
+            if commit.header:
+                self._run(
+                    "UPDATE state SET header = ?, processes = ?", (commit.header, commit.process)
+                )
 
-    def _set_removal_limits(self, commit: Commit, new_bytes: int) -> None:
-        """Limit what a commit may remove, so that it stays quick.
-
-        Making room for the commit's new rows is always allowed.
-        """
-        max_removed_rows, max_removed_bytes = commit.removals
-        self._removable_rows = min(max_removed_rows, commit.max_rows) + len(commit.puts)
-        self._removable_bytes = max_removed_bytes + new_bytes
-
-    def _forget_previously_removed_rows(self) -> None:
-        """Empty the table of the rows to report to the node as evicted or expired."""
-        self._run("DELETE FROM removed WHERE true")  # writes nothing if it is empty
-
-    def _summarize_commit(self, base_priority: float) -> Committed:
-        """Return what the node must know after a commit: the removed rows, and the new state."""
-        # SQLite reads 9e999 as infinity, which is the expiry of an entry without a TTL.
+        # Tell the node which rows were removed, and the new state.
         ((earliest_expiry,),) = self._run("SELECT min(expires) FROM entries WHERE expires < 9e999")
         return Committed(
             evicted=self._fetch_removed(is_evicted=True),
@@ -400,13 +397,6 @@ class LedgerTables:
             WHERE is_evicted = ? AND NOT EXISTS (SELECT 1 FROM entries WHERE id = removed.id)"""
         return self._run(query, (is_evicted,)).fetchall()
 
-    def _record_missed_writes(self, commit: Commit) -> None:
-        """Record the slots in which the node may have missed writes, which hides their rows.
-
-        A row stays hidden until a later commit confirms it, by updating its ``checked_in``.
-        """
-        self._insert("gaps", [(slot, commit.number) for slot in commit.gaps])
-
     def _apply_deletes_and_expiries(self, commit: Commit) -> None:
         """Delete the rows that the commit deletes, and store the new expiry times of others."""
         deleted_ids = []
@@ -426,12 +416,7 @@ class LedgerTables:
 
     def _update_eviction_order(self, commit: Commit, newest_tag_priority: float) -> None:
         """Move the rows that were read up in the eviction order, and rows that have aged down."""
-        self._raise_priorities_of_read_rows(commit, newest_tag_priority)
-        self._demote_unused_tags(commit, newest_tag_priority)
-        self._end_protection_of_old_writes(commit)
-
-    def _raise_priorities_of_read_rows(self, commit: Commit, newest_tag_priority: float) -> None:
-        """Store the new usage statistics and eviction priority of each row that was read."""
+        # Store the new usage statistics and eviction priority of each row that was read.
         updates = []
         for id, (worth, priority) in commit.read.items():
             is_tag = priority == TOKEN_PRIORITY  # It then ranks like the most recently used tag.
@@ -441,16 +426,14 @@ class LedgerTables:
             "UPDATE entries SET worth = ?, priority = ? WHERE id = ?", updates
         )
 
-    def _demote_unused_tags(self, commit: Commit, newest_tag_priority: float) -> None:
-        """Give the lowest eviction priority to the tag tokens that have long been unused."""
+        # Give the lowest eviction priority to the tag tokens that have long been unused.
         highest_unused_priority = newest_tag_priority - commit.kept_tokens - 1
         self._run(
             "UPDATE entries SET priority = 0 WHERE stamp = 0 AND priority BETWEEN ? AND ?",
             (TOKEN_PRIORITY, highest_unused_priority),
         )
 
-    def _end_protection_of_old_writes(self, commit: Commit) -> None:
-        """Clear the stamps of rows that are no longer recent. A stamp protects from eviction."""
+        # Clear the stamps of rows that are no longer recent. A stamp protects from eviction.
         clear_old_stamps = """
             UPDATE entries SET stamp = 0 WHERE id IN (
                 SELECT id FROM entries WHERE stamp > 0 AND stamp < ? ORDER BY stamp LIMIT ?
@@ -502,26 +485,6 @@ class LedgerTables:
                 values = (name, *part_row, is_synced)
                 self._run("INSERT OR REPLACE INTO parts VALUES (?, ?, ?, ?, ?, ?, ?, ?)", values)
 
-    def _save_state(self, commit: Commit, puts: list[Put], base_priority: float) -> None:
-        """Store the counters, and any new header, from which the next process will continue."""
-        highest_row_number = max([put.id & ROW_MASK for put in puts], default=0)
-        self._run(
-            "UPDATE state SET last_commit = ?, last_row = max(last_row, ?)",
-            (commit.number, highest_row_number),
-        )
-
-        _, written, _ = commit.ranking
-        self._run("UPDATE state SET clock = ?, written = ?", (base_priority, written))
-        if commit.header:
-            self._run("UPDATE state SET header = ?, processes = ?", (commit.header, commit.process))
-
-    def _remove_expired_rows(self, commit: Commit) -> None:
-        """Remove as many expired rows as the commit's limits allow."""
-        # 9e999 is SQLite's infinity, which is the expiry of a row that never expires.
-        self._remove_rows(
-            "WHERE expires < 9e999 AND expires <= :before", before=commit.expired_before
-        )
-
     def _remove_unconfirmed_rows(self, commit: Commit) -> None:
         """Remove the rows that may be outdated, because the node has missed writes to their slot.
 
@@ -563,16 +526,9 @@ class LedgerTables:
             id_list = ", ".join(f"{id:d}" for id in commit.rows_to_evict_first)
             self._remove_rows(f"WHERE id IN ({id_list})", evict_bytes=self._removable_bytes)
 
-        evicted_ranks = self._evict_lowest_ranked(max_bytes, up_to=Rank(*commit.evicts_below))
-
-        return _next_base_priority(commit, puts, evicted_ranks)
-
-    def _evict_lowest_ranked(self, max_bytes: int, up_to: Rank) -> list[Rank]:
-        """Evict the least valuable rows until the database fits, and return their ranks.
-
-        No row that ranks above ``up_to`` is evicted. That is the rank of the least valuable large
-        value, which is stored in files on the same disk, and should be evicted before such rows.
-        """
+        # Evict the least valuable rows, but none that ranks above `up_to`. That is the rank of the
+        # least valuable large value, whose files are on the same disk, and should go first.
+        up_to = Rank(*commit.evicts_below)
         # A rank is the pair (stamp, priority). The stamp is 0 except for recent writes, which go
         # last.
         lowest_first = "WHERE (stamp, priority) <= (:stamp, :priority) ORDER BY stamp, priority"
@@ -580,14 +536,16 @@ class LedgerTables:
         while True:
             excess_bytes = self.size_bytes - max(0, max_bytes)
             if excess_bytes <= 0:
-                return evicted_ranks
+                break
 
             ranks = self._remove_rows(
                 lowest_first, evict_bytes=excess_bytes, stamp=up_to.stamp, priority=up_to.priority
             )
             if not ranks:  # No row ranks low enough, or this commit has removed as much as it may.
-                return evicted_ranks
+                break
             evicted_ranks += ranks
+
+        return _next_base_priority(commit, puts, evicted_ranks)
 
     @property
     def _may_remove(self) -> bool:
@@ -733,22 +691,19 @@ class LedgerFile:
         read_connection = stack.enter_context(closing(self._open_connection()))
         self._read_tables = LedgerTables(read_connection)
 
+        # Check that the database has every commit that the counter file has recorded.
         self.last_commit = self._read_tables.last_commit
-        self._check_no_commit_is_lost()
-
-        # After a failed sync, the page cache may show commits that are not on the disk. A
-        # checkpoint writes them again.
-        self._write_connection.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
-        self._inodes = self._read_inodes()  # to notice later if a file is deleted or replaced
-
-    def _check_no_commit_is_lost(self) -> None:
-        """Raise `Damaged` if the database lacks a commit that the counter file has recorded."""
         acknowledged_commit = int.from_bytes(os.pread(self._counter_fd, _COUNTER.size, 0), "little")
         lost_commits = acknowledged_commit - self.last_commit
         # An implausibly large difference means that the file is damaged, not the database.
         is_counter_damaged = self.last_commit > 0 and lost_commits > MAX_LOST_COMMITS
         if lost_commits > 0 and not is_counter_damaged:
             raise Damaged("the database of persistent entries lacks its last commits")
+
+        # After a failed sync, the page cache may show commits that are not on the disk. A
+        # checkpoint writes them again.
+        self._write_connection.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
+        self._inodes = self._read_inodes()  # to notice later if a file is deleted or replaced
 
     def _open_connection(self) -> sqlite3.Connection:
         """Connect to the database in autocommit mode, with every commit synced to the disk."""
@@ -768,7 +723,8 @@ class LedgerFile:
         inodes = set()
         for suffix in "", "-wal", "-shm", "-commit":
             with suppress(FileNotFoundError):  # no other error says that the file has gone
-                inodes.add(_inode(self._path + suffix))
+                status = os.stat(self._path + suffix)
+                inodes.add((status.st_dev, status.st_ino))
         return inodes
 
     def open(self, process: str) -> FoundLedger:
@@ -810,16 +766,37 @@ class LedgerFile:
     def commit(self, commit: Commit) -> Committed:
         """Apply a commit durably, while keeping SQLite's write-ahead log and its file small."""
         with self._translate_errors():
+            # Have SQLite reuse its write-ahead log once that has reached this size.
             max_log_bytes = min(LOG_BYTES, commit.max_bytes // LOG_SHARE)
-            self._configure_log(max_log_bytes)
+            log_pages = max_log_bytes // self._tables.page_bytes + 1
+            self._write_connection.executescript(
+                f"PRAGMA wal_autocheckpoint = {log_pages};"
+                f"PRAGMA journal_size_limit = {2 * max_log_bytes}"
+            )
 
-            self._delete_excess_rows_in_advance(commit, max_log_bytes)
+            # Carry out the deletes beyond the first `max_rows` in earlier transactions. One large
+            # transaction would need too much room in the write-ahead log.
+            deleted_ids = [id for id, expires in commit.expiries.items() if expires is None]
+            batch_size = commit.max_rows
+            for start in range(batch_size, len(deleted_ids), batch_size):
+                self._restart_log_if_too_large(max_log_bytes)
+                self._tables.delete_ahead(deleted_ids[start : start + batch_size], commit)
+
             self._restart_log_if_too_large(max_log_bytes)
             committed = self._tables.commit(commit)
 
-            # Give the pages that have become free back to the file system.
+            # Give the free pages back to the file system, each step in a transaction of its own.
+            # SQLite moves the file's last pages into the free ones, through its log. If that were
+            # part of the commit's own transaction:
+            # 1. The file system is nearly full, and a user clears half of the cache.
+            # 2. The commit needs as much room in the log as it frees, and fails.
+            # 3. So does each later commit, as it repeats the deletes. The disk stays out for good.
             step_bytes = min(SHRINK_BYTES, commit.max_bytes // SHRINK_SHARE)
-            self._shrink(step_bytes, max_log_bytes)
+            step_pages = max(step_bytes // self._tables.page_bytes, MIN_SHRINK_PAGES)
+            tolerated_free_pages = step_pages // SLACK_SHARE
+            for _ in range(tolerated_free_pages, self._tables.free_pages, step_pages):
+                self._restart_log_if_too_large(max_log_bytes)
+                self._write_connection.executescript(f"PRAGMA incremental_vacuum({step_pages})")
             if commit.shrinks:  # The node wants every free byte back, including the log's.
                 self._write_connection.executescript("PRAGMA incremental_vacuum")
                 self._write_connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
@@ -829,24 +806,6 @@ class LedgerFile:
         self.check()  # raises if the database's files were deleted meanwhile
         write_all(self._counter_fd, _COUNTER.pack(commit.number), 0)
         return committed
-
-    def _configure_log(self, log_bytes: int) -> None:
-        """Have SQLite reuse its write-ahead log once that has reached this size."""
-        log_pages = log_bytes // self._tables.page_bytes + 1
-        self._write_connection.executescript(
-            f"PRAGMA wal_autocheckpoint = {log_pages};PRAGMA journal_size_limit = {2 * log_bytes}"
-        )
-
-    def _delete_excess_rows_in_advance(self, commit: Commit, log_bytes: int) -> None:
-        """Carry out a commit's deletes beyond the first ``max_rows`` in earlier transactions.
-
-        One large transaction would need too much room in the write-ahead log.
-        """
-        deleted_ids = [id for id, expires in commit.expiries.items() if expires is None]
-        batch_size = commit.max_rows
-        for start in range(batch_size, len(deleted_ids), batch_size):
-            self._restart_log_if_too_large(log_bytes)
-            self._tables.delete_ahead(deleted_ids[start : start + batch_size], commit)
 
     def check(self) -> None:
         """Raise `Damaged` if a database file was deleted or replaced since it was opened."""
@@ -864,19 +823,6 @@ class LedgerFile:
         with suppress(FileNotFoundError):  # `commit` finds that out
             if os.stat(f"{self._path}-wal").st_size > 2 * log_bytes:
                 self._write_connection.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
-
-    def _shrink(self, step_bytes: int, log_bytes: int) -> None:
-        """Give the free pages back to the file system, each step in a transaction of its own."""
-        # SQLite moves the file's last pages into the free ones, through its log. If that were
-        # part of the commit's own transaction:
-        # 1. The file system is nearly full, and a user clears half of the cache.
-        # 2. The commit needs as much room in the log as it frees, and fails.
-        # 3. So does each later commit, as it repeats the deletes. The disk stays out for good.
-        step_pages = max(step_bytes // self._tables.page_bytes, MIN_SHRINK_PAGES)
-        tolerated_free_pages = step_pages // SLACK_SHARE
-        for _ in range(tolerated_free_pages, self._tables.free_pages, step_pages):
-            self._restart_log_if_too_large(log_bytes)
-            self._write_connection.executescript(f"PRAGMA incremental_vacuum({step_pages})")
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:
@@ -978,8 +924,3 @@ def _with_tag_priorities(puts: Sequence[Put], newest_tag_priority: float) -> lis
 def _stored_bytes(columns: _Columns) -> int:
     """Return the bytes that an entry takes in the database file."""
     return len(columns.head) + len(columns.key) + len(columns.block) + ROW_BYTES
-
-
-def _inode(path: str) -> tuple[int, int]:
-    status = os.stat(path)
-    return status.st_dev, status.st_ino

@@ -89,11 +89,6 @@ def _verify_and_unwrap(stored: Buffer, number: int, size_bytes: int, seed: int) 
     return content
 
 
-def _max_segment_bytes(capacity_bytes: int) -> int:
-    """Return a file size that gives a full log about SEGMENTS files, within the size limits."""
-    return min(max(capacity_bytes // SEGMENTS, MIN_SEGMENT_BYTES), MAX_SEGMENT_BYTES)
-
-
 def _start_checksum(number: int, content: Buffer, seed: int) -> int:
     return _checksum(number, memoryview(content)[:MAX_PREAMBLE_BYTES], seed) % 2**32
 
@@ -238,7 +233,12 @@ class BlockLog:
         total_bytes = stored_bytes(blocks)
         if total_bytes > capacity_bytes:
             raise ValueError(f"{total_bytes} bytes at once, for a store of {capacity_bytes}")
-        _check_order(blocks)
+
+        last = -1
+        for number, _ in blocks:
+            if not last < number < 2**64:
+                raise ValueError(f"block {number} after {last}: numbers must grow")
+            last = number
 
         new_blocks = [
             (number, content) for number, content in blocks if not self._is_stored(number, content)
@@ -251,23 +251,21 @@ class BlockLog:
 
         segment = self._segment_for(new_blocks, new_bytes, capacity_bytes)
         self._write(segment, _encode_blocks(new_blocks, self._seed))
-        self._index_blocks(segment, new_blocks)
 
-        self._size_bytes += new_bytes
-        self._unsynced_bytes += new_bytes
-        if self._unsynced_bytes >= SYNC_BYTES:
-            self._queue_flush(segment, is_last=False)
-
-    def _index_blocks(self, segment: Segment, blocks: Sequence[Block]) -> None:
-        """Make blocks that have just been written to a segment visible to `find`."""
+        # Make the blocks visible to `find`.
         was_empty = len(segment) == 0
-        segment.add(blocks)
+        segment.add(new_blocks)
         self._highest_number = max(self._highest_number, segment.last)
 
         if was_empty:
             position = bisect_right(self._first_numbers, segment.first)
             self._by_number.insert(position, segment)
             self._first_numbers.insert(position, segment.first)
+
+        self._size_bytes += new_bytes
+        self._unsynced_bytes += new_bytes
+        if self._unsynced_bytes >= SYNC_BYTES:
+            self._queue_flush(segment, is_last=False)
 
     def _write(self, segment: Segment, data: bytes) -> None:
         """Write data at the end of a segment's file. After an error, cut off what was written."""
@@ -332,7 +330,9 @@ class BlockLog:
 
         first_number, _ = blocks[0]
         last_number, _ = blocks[-1]
-        is_within_size_limit = newest.end + size_bytes <= _max_segment_bytes(capacity_bytes)
+        # A full log should have about SEGMENTS files.
+        max_bytes = min(max(capacity_bytes // SEGMENTS, MIN_SEGMENT_BYTES), MAX_SEGMENT_BYTES)
+        is_within_size_limit = newest.end + size_bytes <= max_bytes
         has_room = is_within_size_limit and newest.fits(last_number, size_bytes)
         keeps_numbers_ascending = newest.last < first_number
         is_writable = newest.serial >= self._first_writable_serial  # Older files are finished.
@@ -385,7 +385,8 @@ class BlockLog:
         locations = [self.find(number) for number in numbers]
         cached_blocks: list[Buffer | None] = [None] * len(numbers)
         if len(numbers) > 1:
-            cached_blocks = self._prefetch(locations, metadata_only)
+            # Make the kernel start to fetch the blocks in parallel, without waiting for them.
+            cached_blocks = [self._read_cached(location, metadata_only) for location in locations]
 
         blocks: list[Buffer | None] = []
         first_damage = None
@@ -419,15 +420,6 @@ class BlockLog:
                 offset, size_bytes = extent
                 return segment, offset, size_bytes
         return None
-
-    def _prefetch(
-        self, locations: list[Located | None], metadata_only: bool
-    ) -> list[Buffer | None]:
-        """Make the kernel start to fetch several blocks in parallel, without waiting for them.
-
-        Return the raw bytes of each block that is already in the page cache, and None for the rest.
-        """
-        return [self._read_cached(location, metadata_only) for location in locations]
 
     def _read_cached(self, location: Located | None, metadata_only: bool) -> Buffer | None:
         """Return a stored block if it is in the page cache, and otherwise start its readahead.
@@ -509,12 +501,3 @@ class BlockLog:
 def _bytes_to_read(size: int, metadata_only: bool) -> int:
     """Return how many bytes of a block to read. A large block's metadata is at its start."""
     return START_BYTES if metadata_only and size > LARGE_BYTES else size
-
-
-def _check_order(blocks: Sequence[Block]) -> None:
-    """Raise ValueError unless the block numbers ascend, and fit in 64 bits."""
-    last = -1
-    for number, _ in blocks:
-        if not last < number < 2**64:
-            raise ValueError(f"block {number} after {last}: numbers must grow")
-        last = number

@@ -17,7 +17,6 @@ from __future__ import annotations
 import errno
 import os
 import re
-import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -119,7 +118,11 @@ class PartWorkers:
     def carry_out(self, command: ColdPartCommand, connection: socket | None) -> None:
         """Hand a command to the right thread. ``connection`` is a transfer's new channel."""
         if isinstance(command, ColdCutChannels):
-            self._cut_channels(command)
+            self._close_idle_channels()
+            for transfer in self._transfers:
+                if transfer.request_id in command.transfers:
+                    transfer.cut()
+            self.send(ColdPartDone(command.request_id))
         elif isinstance(command, ColdMovePart):
             self._start_transfer(command, connection)
         elif isinstance(command, ColdSyncParts | ColdCheckParts):  # these may take long
@@ -172,14 +175,6 @@ class PartWorkers:
         """Close the idle channels, and those of the running transfers when they end."""
         self.idle_channels.close()
         self.idle_channels = _new_channel_pool()
-
-    def _cut_channels(self, command: ColdCutChannels) -> None:
-        """Close all idle channels, and abort the transfers that the command names."""
-        self._close_idle_channels()
-        for transfer in self._transfers:
-            if transfer.request_id in command.transfers:
-                transfer.cut()
-        self.send(ColdPartDone(command.request_id))
 
     def finish(self) -> None:
         """End all transfers, and wait until no file is open."""
@@ -409,7 +404,11 @@ class _Transfer:
             step = self.step
             is_waiting_for_disk = step is not _Step.AT_NETWORK
             if is_waiting_for_disk and is_worth_waiting:
-                self._tell_caller_to_wait()
+                # Send a keep-alive notice, if a client or a node has connected for this transfer.
+                has_finished_handshake = self.secret is not None
+                is_incoming = not self._command.to  # `to` is the address of a node that we called
+                if self._channel and has_finished_handshake and is_incoming:
+                    self._channel.send_notice()
 
         if step is _Step.IN_QUEUE and has_queue_moved:  # Moving up in the queue is progress.
             self._waited_s = 0.0
@@ -420,13 +419,6 @@ class _Transfer:
             if is_waiting_for_disk:  # Report a slow disk to the node, but not a slow network.
                 self._answer(_TIMED_OUT)
             self.interrupt()
-
-    def _tell_caller_to_wait(self) -> None:
-        """Send a keep-alive notice, if a client or another node has connected for this transfer."""
-        has_finished_handshake = self.secret is not None
-        is_incoming = not self._command.to  # `to` is the address of a node that we have called
-        if self._channel and has_finished_handshake and is_incoming:
-            self._channel.send_notice()
 
     def interrupt(self) -> None:
         """Make the transfer's thread stop soon, by shutting its channel down."""
@@ -490,12 +482,11 @@ class _Transfer:
             except OSError:
                 pass  # The connection has broken off.
             finally:
-                self._answer_incomplete_if_unanswered(was_connected)
+                # `_answer` ignores all but the first report.
+                self._answer(
+                    ColdPartDone(self.request_id, is_complete=False, was_opened=was_connected)
+                )
                 self._close()
-
-    def _answer_incomplete_if_unanswered(self, was_connected: bool) -> None:
-        # `_answer` ignores all but the first report.
-        self._answer(ColdPartDone(self.request_id, is_complete=False, was_opened=was_connected))
 
     def _carry_out(self, cleanup: ExitStack) -> None:
         """Move bytes between the file and a network connection (a channel), or only verify them.
@@ -509,12 +500,23 @@ class _Transfer:
             # failed, since the node assumes that the file exists unless it hears of a disk error.
             self._await_file()
 
-        file = self._open_file(cleanup)
+        path = os.path.join(self._workers.directory, self._part.name)
+        flags = os.O_RDWR if self._command.is_write else os.O_RDONLY
+        with self._disk_io():
+            descriptor = os.open(path, flags)
+            cleanup.callback(os.close, descriptor)
+            stop_readahead(descriptor)  # readahead would bypass our limit on concurrent reads
+        file = PartFile(self._part, descriptor)
+
         if self._command.is_scrub:  # a background check for corruption
             self._verify(file)
         else:
             self._move(file)
-        self._keep_channel()
+
+        # Put the channel into the pool, for the caller's next transfer.
+        channel = self._detach_channel()
+        if channel is not None:
+            self._channel_pool.add(self.secret, channel, monotonic())
 
     def _open_channel(self) -> None:
         """Set up the TCP connection (the channel) that will carry the file's bytes.
@@ -536,16 +538,11 @@ class _Transfer:
         if peer_address:  # This node copies the file to another node.
             self._channel = connect(peer_address, ticket, Timeouts(IDLE_S), self._channel)
         elif self._channel is not None:  # A client or another node has connected to this node.
-            self._channel.accept(self._tls_to_start(), ticket.secret, IDLE_S)
+            certificate = command.identity  # empty if TLS is off
+            is_reused = bool(command.channel)  # then TLS is on already
+            tls = _server_context(certificate) if certificate and not is_reused else None
+            self._channel.accept(tls, ticket.secret, IDLE_S)
         self.secret = ticket.secret
-
-    def _tls_to_start(self) -> ssl.SSLContext | None:
-        """Return the TLS context for an incoming connection; None if TLS is off or already on."""
-        certificate = self._command.identity
-        is_reused = bool(self._command.channel)
-        if not certificate or is_reused:
-            return None
-        return _server_context(certificate)
 
     def _await_file(self) -> None:
         """Wait until another thread has created the part's file, if this transfer creates it."""
@@ -556,22 +553,6 @@ class _Transfer:
                 self.creation.result()
         except OSError as error:
             raise _DiskError(from_oserror(error)) from error
-
-    def _keep_channel(self) -> None:
-        """Put the channel of a finished transfer into the pool, for the caller's next transfer."""
-        channel = self._detach_channel()
-        if channel is not None:
-            self._channel_pool.add(self.secret, channel, monotonic())
-
-    def _open_file(self, cleanup: ExitStack) -> PartFile:
-        """Open the part's file for reading or writing. ``cleanup`` closes it."""
-        path = os.path.join(self._workers.directory, self._part.name)
-        flags = os.O_RDWR if self._command.is_write else os.O_RDONLY
-        with self._disk_io():
-            descriptor = os.open(path, flags)
-            cleanup.callback(os.close, descriptor)
-            stop_readahead(descriptor)  # readahead would bypass our limit on concurrent reads
-        return PartFile(self._part, descriptor)
 
     def _move(self, file: PartFile) -> None:
         """Move the requested range between the file and the other side, and answer the command."""
@@ -670,8 +651,13 @@ class _Transfer:
         command = self._command
         if command.data:
             return memoryview(command.data)
+
+        # The buffer has the command's head, then uninitialized bytes, and then its tail.
         size_bytes = min(command.end - command.start, bytes_of(max_pieces))
-        return memoryview(_allocate_between(command.head, size_bytes, command.tail))
+        buffer = uncleared(bytearray, len(command.head) + size_bytes + len(command.tail))
+        buffer[: len(command.head)] = command.head
+        buffer[len(command.head) + size_bytes :] = command.tail
+        return memoryview(buffer)
 
     def _verify(self, file: PartFile) -> None:
         """Verify the checksums of the requested byte range, reading from the disk itself.
@@ -778,11 +764,3 @@ class _Transfer:
         with self._lock:
             self.step = step
         self._waited_s = 0.0
-
-
-def _allocate_between(head: bytes, size_bytes: int, tail: bytes) -> bytearray:
-    """Return a buffer of ``head``, then ``size_bytes`` uninitialized bytes, then ``tail``."""
-    buffer = uncleared(bytearray, len(head) + size_bytes + len(tail))
-    buffer[: len(head)] = head
-    buffer[len(head) + size_bytes :] = tail
-    return buffer

@@ -197,8 +197,10 @@ class ColdWorker:
 
     def _apply_fault(self, fault: ColdFault) -> None:
         """Start or clear a disk fault that an operator has injected for testing, and log it."""
+        plan = None  # A fault without a kind clears the current one.
         try:
-            plan = _plan_of(fault)
+            if fault.kind:
+                plan = FaultPlan(fault.kind, fault.ms, fault.rate, fault.for_ms)
         except ValueError as error:
             self._send(ColdNote("warning", "cold_fault_rejected", (("error", str(error)),)))
             return
@@ -287,8 +289,11 @@ class ColdWorker:
         connection = None
         has_connection = isinstance(command, ColdMovePart) and command.descriptor >= 0
         if has_connection:
-            connection = self._receive_connection()
-            if connection is None:
+            assert self._connections is not None
+            _, descriptors, _, _ = recv_fds(self._connections, bufsize=1, maxfds=1)
+            if descriptors:
+                connection = socket(fileno=descriptors[0])
+            else:
                 failure = Failure(FailureKind.SHED, "the cold process has too many open files")
 
         if failure is None:
@@ -298,12 +303,6 @@ class ColdWorker:
         self._send_outcome(command.request_id, failure, started_at)
         if connection is not None:
             connection.close()
-
-    def _receive_connection(self) -> socket | None:
-        """Receive a client's connection from the node; None if no file descriptor is free."""
-        assert self._connections is not None
-        _, descriptors, _, _ = recv_fds(self._connections, bufsize=1, maxfds=1)
-        return socket(fileno=descriptors[0]) if descriptors else None
 
     def _pass_to_ledger(self, command: ColdLedgerCommand, started_at: float) -> None:
         """Run a database command on the ledger's own thread, and answer the node when it is done.
@@ -319,7 +318,16 @@ class ColdWorker:
             self._send_outcome(command.request_id, failure, started_at)
             return
 
-        operation = self._prepare_ledger_operation(command)
+        # Decode the command here, so that the ledger's thread does only the work on the disk.
+        operation: Callable[[Faults], object]
+        if isinstance(command, ColdCommit):
+            commit = Commit.decode(command.data, command.values)
+            if commit.is_new:
+                # The commit replaces the database. Close the old one in the thread that reads it.
+                self._store.close_ledger()
+            operation = partial(self._store.commit, commit)
+        else:
+            operation = partial(self._store.load, cbor2.loads(command.slots))
 
         def run_operation(faults: Faults) -> ColdAnswer:
             result = operation(faults)
@@ -330,17 +338,6 @@ class ColdWorker:
         injected_faults = self._get_part_workers().faults  # simulated disk errors, for testing
         self._ledger_work = self._ledger_thread.submit(run_operation, injected_faults)
         self._ledger_work.add_done_callback(lambda done: self._send_unless_gone(done.result()))
-
-    def _prepare_ledger_operation(self, command: ColdLedgerCommand) -> Callable[[Faults], object]:
-        """Decode a commit or a load, and return a function that does only its work on the disk."""
-        if not isinstance(command, ColdCommit):
-            return partial(self._store.load, cbor2.loads(command.slots))
-
-        commit = Commit.decode(command.data, command.values)
-        if commit.is_new:
-            # The commit replaces the database. Close the old one in this thread, which reads it.
-            self._store.close_ledger()
-        return partial(self._store.commit, commit)
 
     def _start_speed_test(self, request_id: int, effort: Effort, started_at: float) -> None:
         """Run a speed test on a thread of its own, so that no other command waits for it."""
@@ -528,46 +525,27 @@ class ColdWorker:
 
         if self._parts is not None:
             self._parts.idle_channels.expire(now)
-        self._check_directory()
+
+        # Tell the node, once, if the store's directory has been unmounted or moved away.
+        was_already_reported = self._directory_failure is not None
+        failure = self._store.check()
+        self._directory_failure = failure
+        if failure is not None and not was_already_reported:
+            fields = (
+                ("error", failure.detail),
+                ("effect", "this node cannot use its disk"),
+                ("remedy", "check that the disk is still mounted at the cold directory"),
+            )
+            self._send(ColdNote("error", "cold_store_gone", fields))
+            self._send(ColdFailed(NO_REQUEST_ID, failure, took_s=0.0))
 
         is_store_open = self._store.check_open() is None  # None means no failure.
         if is_store_open:
             self._space_gauge.poll()
-            self._check_ledger()
 
-    def _check_directory(self) -> None:
-        """Tell the node, once, if the store's directory has been unmounted or moved away."""
-        was_already_reported = self._directory_failure is not None
-        failure = self._store.check()
-        self._directory_failure = failure
-        if failure is None or was_already_reported:
-            return
-
-        fields = (
-            ("error", failure.detail),
-            ("effect", "this node cannot use its disk"),
-            ("remedy", "check that the disk is still mounted at the cold directory"),
-        )
-        self._send(ColdNote("error", "cold_store_gone", fields))
-        self._send(ColdFailed(NO_REQUEST_ID, failure, took_s=0.0))
-
-    def _check_ledger(self) -> None:
-        """Tell the node, once, if a file of the ledger was deleted.
-
-        An idle node writes nothing, so it would not notice that otherwise.
-        """
-        previous_failure = self._ledger_failure
-        self._ledger_failure = self._store.check_ledger()
-        if self._ledger_failure is not None and previous_failure is None:
-            self._send(ColdFailed(NO_REQUEST_ID, self._ledger_failure, 0.0))
-
-
-def _plan_of(fault: ColdFault) -> FaultPlan | None:
-    """Return the plan for this fault, or None if it clears the current fault.
-
-    Raises:
-        ValueError: The fault is invalid.
-    """
-    if not fault.kind:
-        return None
-    return FaultPlan(fault.kind, fault.ms, fault.rate, fault.for_ms)
+            # Tell the node, once, if a file of the ledger was deleted. An idle node writes nothing,
+            # so it would not notice that otherwise.
+            previous_failure = self._ledger_failure
+            self._ledger_failure = self._store.check_ledger()
+            if self._ledger_failure is not None and previous_failure is None:
+                self._send(ColdFailed(NO_REQUEST_ID, self._ledger_failure, 0.0))
