@@ -355,9 +355,13 @@ class Backfill(Job):
 
     def _begin_own_backfill(self, now: float) -> None:
         """Start to fetch from the replicas what is missing in the slots that this node owns."""
-        if not self._is_search_due(now):
-            return
+        # The search for such slots is slow. While clients are being served, it therefore runs only
+        # periodically, or when this node has just lost entries.
         completeness = self._completeness
+        has_lost_entries = completeness.loss_number != self._loss_number_at_last_search
+        is_due = has_lost_entries or now >= self._next_search_at
+        if not is_due and self.background.has_clients(now):
+            return
         self._next_search_at = now + SEARCH_INTERVAL_S
         self._loss_number_at_last_search = completeness.loss_number
 
@@ -374,17 +378,6 @@ class Backfill(Job):
         slots_to_fetch = set(incomplete_slots).intersection(completeness.slots_to_backfill(now))
         if slots_to_fetch:
             self.begin(_THIS_NODE, tuple(slots_to_fetch), completeness.loss_number)
-
-    def _is_search_due(self, now: float) -> bool:
-        """Return whether to search now for the slots in which this node is missing entries.
-
-        The search is slow. While clients are being served, it therefore runs only periodically, or
-        when this node has just lost entries.
-        """
-        has_lost_entries = self._completeness.loss_number != self._loss_number_at_last_search
-        if has_lost_entries or now >= self._next_search_at:
-            return True
-        return not self.background.has_clients(now)
 
     def _run_backfill(self, job: _BackfillJob) -> Steps[None]:
         """List the keys of the job's slots a page at a time, and copy each page.

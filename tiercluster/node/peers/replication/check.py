@@ -190,7 +190,14 @@ class DiskComparisons:
 
         Each is also added to ``comparison.entries_to_skip``, so that the backfill does not send it.
         """
-        deleted_ranges = self._hash_ranges_of_prefix_deletes(slot)
+        # A delete by prefix leaves its entries in the index for a while, and hides them with a
+        # tombstone. Find the ranges of key hashes that such deletes may have covered.
+        deleted_ranges = {
+            self.store.hashes.hash_range_of(tombstone.prefix)
+            for tombstone in self.store.tombstones
+            if tombstone.slots[slot]
+        }
+
         ledger = self.store.ledger_index
         shared_entries: list[SharedEntry] = []
 
@@ -211,17 +218,6 @@ class DiskComparisons:
                     comparison.entries_to_skip.add(key_in_memory)
 
         return shared_entries
-
-    def _hash_ranges_of_prefix_deletes(self, slot: int) -> set[range]:
-        """Return the ranges of key hashes in a slot that a delete by prefix may have covered.
-
-        Such a delete leaves its entries in the index for a while, and hides them with a tombstone.
-        """
-        return {
-            self.store.hashes.hash_range_of(tombstone.prefix)
-            for tombstone in self.store.tombstones
-            if tombstone.slots[slot]
-        }
 
     def confirm_current_entries(
         self, comparison: DiskComparison, shared_entries: Iterable[SharedEntry]

@@ -338,7 +338,12 @@ class CopyAdmission:
             return reason_not_to_fetch
 
         if self._will_backfill_bring(key, slot, postponed_slots):
-            self._remember_hits(key, hits_of_worth(worth))
+            # A backfill does not send hit counts. The entry would seem unread, and could be
+            # evicted, so remember its count until then.
+            expected = self._expected_copies.get(key)
+            if expected is None:
+                expected = _ExpectedCopy(hits_of_worth(worth), Evicts.NEVER, asked_at=-inf)
+            self._expect_copy(key, expected)
             return RowState.LACKING
 
         is_disk_ready = store.ledger_index.is_open and not store.is_loading
@@ -347,7 +352,15 @@ class CopyAdmission:
         if not self._has_room_for_row(slot, worth, may_evict):
             return RowState.FULL
 
-        self._request_copy(key, _ExpectedCopy(hits_of_worth(worth), may_evict, asked_at=now))
+        # Queue the key to be requested from its owner, unless it was requested very recently.
+        expected = _ExpectedCopy(hits_of_worth(worth), may_evict, asked_at=now)
+        earlier = self._expected_copies.pop(key, None)
+        if earlier is not None and expected.asked_at < earlier.asked_at + ASK_AGAIN_S:
+            expected = earlier._replace(evicts=max(expected.evicts, earlier.evicts))
+        else:
+            self._keys_to_request.append(key)
+
+        self._expect_copy(key, expected)
         return RowState.WANTED
 
     def _will_backfill_bring(self, key: bytes, slot: int, postponed_slots: Container[int]) -> bool:
@@ -359,26 +372,6 @@ class CopyAdmission:
         is_joining = me is not None and me.is_backfilling
         has_hidden_copy = self._store.ledger_index.worth(key, slot) != 0
         return is_joining or has_hidden_copy or slot in postponed_slots
-
-    def _remember_hits(self, key: bytes, hits: int) -> None:
-        """Remember how often an entry has been read, until a backfill brings it here.
-
-        A backfill does not send hit counts. The entry would seem unread, and could be evicted.
-        """
-        expected = self._expected_copies.get(key)
-        if expected is None:
-            expected = _ExpectedCopy(hits, Evicts.NEVER, asked_at=-inf)
-        self._expect_copy(key, expected)
-
-    def _request_copy(self, key: bytes, expected: _ExpectedCopy) -> None:
-        """Queue a key to be requested from its owner, unless it was requested very recently."""
-        earlier = self._expected_copies.pop(key, None)
-        if earlier is not None and expected.asked_at < earlier.asked_at + ASK_AGAIN_S:
-            expected = earlier._replace(evicts=max(expected.evicts, earlier.evicts))
-        else:
-            self._keys_to_request.append(key)
-
-        self._expect_copy(key, expected)
 
     def _expect_copy(self, key: bytes, expected: _ExpectedCopy) -> None:
         """Record that a copy is expected, and forget the oldest one if there are too many."""

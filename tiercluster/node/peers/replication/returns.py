@@ -141,7 +141,20 @@ class ReturnNotices(Job):
         self._slots_to_announce.clear()
 
         for node, slots in slots_by_node.items():
-            self._send_notice(node, tuple(slots), now)
+            notice_slots = tuple(slots)
+            notice = StartBackfill(
+                node=self._view.node,
+                incarnation=self._replica_state.incarnation,
+                to=self._view.members[node].incarnation,
+                slots=notice_slots,
+                has_more=True,  # This makes the message a notice, not a request.
+            )
+            self._unanswered_notices.append(notice_slots)
+
+            on_reply = partial(self._on_notice_reply, notice_slots)
+            is_sent = self._peers.send(node, Kind.BACKFILL, notice, b"", on_reply, now)
+            if not is_sent:
+                on_reply(None, now)
 
     def are_notices_acknowledged(self, slots: set[int]) -> bool:
         """Return whether all notices of recovered entries in these slots have been acknowledged."""
@@ -162,22 +175,6 @@ class ReturnNotices(Job):
         if owner == self._view.node:
             return tuple(replicas)
         return (owner,)
-
-    def _send_notice(self, node: str, slots: tuple[int, ...], now: float) -> None:
-        """Tell a node that there are more entries to fetch in these slots."""
-        notice = StartBackfill(
-            node=self._view.node,
-            incarnation=self._replica_state.incarnation,
-            to=self._view.members[node].incarnation,
-            slots=slots,
-            has_more=True,  # This makes the message a notice, not a request.
-        )
-        self._unanswered_notices.append(slots)
-
-        on_reply = partial(self._on_notice_reply, slots)
-        is_sent = self._peers.send(node, Kind.BACKFILL, notice, b"", on_reply, now)
-        if not is_sent:
-            on_reply(None, now)
 
     def _on_notice_reply(self, slots: tuple[int, ...], reply: Reply | None, now: float) -> None:
         """Schedule a notice to be sent again, unless it has been acknowledged."""

@@ -33,7 +33,15 @@ class TemporaryReplicas:
         those slots, because the member will take them back.
         """
         previous_stops = self._stopped_at
-        self._stopped_at = self._find_restarting_members(tier_map, now)
+
+        # A member counts as restarting from its clean stop until it has caught up again. Keep the
+        # time at which this node first saw it stopped.
+        stopped_at: dict[str, float] = {}
+        for member in tier_map.members:
+            is_catching_up = member.is_backfilling and member.id in self._stopped_at
+            if _has_stopped(member) or is_catching_up:
+                stopped_at[member.id] = self._stopped_at.get(member.id, now)
+        self._stopped_at = stopped_at
         if not self._stopped_at:
             return
 
@@ -44,18 +52,6 @@ class TemporaryReplicas:
         else:
             # A slot that we gain only now has nothing to do with the restart, so leave it out.
             self._slots_held_since_stop = held_slots & self._slots_held_since_stop
-
-    def _find_restarting_members(self, tier_map: TierMap, now: float) -> dict[str, float]:
-        """Return, for each restarting member, the time at which this node first saw it stopped.
-
-        A member counts as restarting from its clean stop until it has caught up again.
-        """
-        stopped_at: dict[str, float] = {}
-        for member in tier_map.members:
-            is_catching_up = member.is_backfilling and member.id in self._stopped_at
-            if _has_stopped(member) or is_catching_up:
-                stopped_at[member.id] = self._stopped_at.get(member.id, now)
-        return stopped_at
 
     def expected(self, tier_map: TierMap, now: float) -> set[str]:
         """Return the members that are likely to be back from a planned restart soon."""

@@ -48,7 +48,11 @@ class UncheckedEntries(Job):
             self._deadline = math.inf  # There is nothing to wait for.
             return
 
-        is_overdue = self._check_timeout(now)
+        # Start the timer if it is stopped. A timeout stops it, so the next call begins a new wait.
+        self._deadline = min(self._deadline, now + UNCHECKED_TIMEOUT_S)
+        is_overdue = now > self._deadline
+        if is_overdue:
+            self._deadline = math.inf
 
         # Discard what is on disk for the slots that have moved away, unless it may be needed again.
         moved_slots = {slot for slot in store.unchecked if store.min_epochs[slot] == EPOCH_NOT_KEPT}
@@ -59,17 +63,6 @@ class UncheckedEntries(Job):
         slots_being_copied = store.completeness.incomplete
         slots_still_waiting = reserved_slots if is_overdue else reserved_slots | slots_being_copied
         store.end_checks(store.unchecked - slots_still_waiting)
-
-    def _check_timeout(self, now: float) -> bool:
-        """Return whether the wait for the owners has timed out. Start the timer if it is stopped.
-
-        A timeout stops the timer, so the next call begins a new wait.
-        """
-        self._deadline = min(self._deadline, now + UNCHECKED_TIMEOUT_S)
-        is_overdue = now > self._deadline
-        if is_overdue:
-            self._deadline = math.inf
-        return is_overdue
 
     def _reserve_slots_for_later(self, slots: set[int], *, is_overdue: bool) -> set[int]:
         """Return those of these slots whose hidden entries must be kept, although they have moved.

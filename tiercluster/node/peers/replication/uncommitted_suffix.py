@@ -121,16 +121,13 @@ class UncommittedSuffix:
                 changeset.keys.append(op.key)
 
         if clear:
-            self._apply_clear(clear)
-
-    def _apply_clear(self, clear: Clear) -> None:
-        """Turn the remembered changes that a prefix delete covers into deletes."""
-        cleared_slots = set(clear.slots)
-        for key, (op, changeset) in self._last_changes.items():
-            is_selected = selects(clear.selector, op.key) and op.slot in cleared_slots
-            if is_selected and op.version <= clear.version:
-                delete = op._replace(kind=OP_DROP, flags=0, value=b"")
-                self._last_changes[key] = delete, changeset
+            # Turn the remembered changes that the prefix delete covers into deletes.
+            cleared_slots = set(clear.slots)
+            for key, (op, last_changeset) in self._last_changes.items():
+                is_selected = selects(clear.selector, op.key) and op.slot in cleared_slots
+                if is_selected and op.version <= clear.version:
+                    delete = op._replace(kind=OP_DROP, flags=0, value=b"")
+                    self._last_changes[key] = delete, last_changeset
 
     def _merge_with_remembered(self, op: Op) -> Op:
         """Return the change to remember for a key, given its remembered change and a new one.
@@ -212,21 +209,12 @@ class UncommittedSuffix:
             The slots of those changes, which need a backfill to match their new owners.
         """
         divergent_slots: set[int] = set()
-        for key, (op, changeset) in self._last_changes.items():
-            if changeset and changeset.source != source_of(op.slot):
+        for key, (op, last_changeset) in self._last_changes.items():
+            if last_changeset and last_changeset.source != source_of(op.slot):
                 self._last_changes[key] = op, None  # No changeset means divergent.
                 divergent_slots.add(op.slot)
 
-        divergent_slots |= self._remove_moved_slots_from_clears(source_of)
-        self._drop_empty_changesets()
-        return divergent_slots
-
-    def _remove_moved_slots_from_clears(self, source_of: Callable[[int], str]) -> set[int]:
-        """Limit each prefix delete to the slots that its sender still owns.
-
-        Return the slots that were removed, which now have another owner.
-        """
-        all_moved_slots: set[int] = set()
+        # Limit each prefix delete to the slots that its sender still owns.
         for changeset in chain.from_iterable(self._changesets.values()):
             clear = changeset.clear
             if clear is None:
@@ -235,18 +223,17 @@ class UncommittedSuffix:
             moved_slots = {slot for slot in clear.slots if source_of(slot) != changeset.source}
             remaining_slots = tuple(slot for slot in clear.slots if slot not in moved_slots)
             changeset.clear = clear._replace(slots=remaining_slots)
-            all_moved_slots |= moved_slots
+            divergent_slots |= moved_slots
 
-        return all_moved_slots
-
-    def _drop_empty_changesets(self) -> None:
-        """Forget the changesets that no longer have anything to resend."""
+        # Forget the changesets that no longer have anything to resend.
         for source, changesets in list(self._changesets.items()):
             needed = [changeset for changeset in changesets if self._is_still_needed(changeset)]
             if needed:
                 self._changesets[source] = deque(needed)
             else:
                 del self._changesets[source]
+
+        return divergent_slots
 
     def _is_still_needed(self, changeset: _Changeset) -> bool:
         """Whether the changeset still has a prefix delete, or the last change of any key."""
