@@ -130,7 +130,13 @@ class Grants:
         is_starting_afresh = has_rejoined or view.has_new_grantors
         if is_starting_afresh:
             self._begin_granting(now)
-        self._forget_ended_leases(now)
+
+        # Drop the records of processes that are no longer UP, and whose leases have ended.
+        self._leases = {
+            process: record
+            for process, record in self._leases.items()
+            if self._is_up(process) or not self._has_lease_ended(process, record, now)
+        }
 
         # Decide which map version the other processes must apply: the last one that has moved
         # slots, but none from before this node began to grant leases.
@@ -140,14 +146,6 @@ class Grants:
         elif have_slots_moved:
             self._await_all(max(view.map.ring_version, self._granting_since_version))
         self._update_awaited(now)
-
-    def _forget_ended_leases(self, now: float) -> None:
-        """Drop the records of processes that are no longer UP, and whose leases have ended."""
-        self._leases = {
-            process: record
-            for process, record in self._leases.items()
-            if self._is_up(process) or not self._has_lease_ended(process, record, now)
-        }
 
     def _await_all(self, version: int) -> None:
         """Withhold this node's confirmation until all known processes have applied this map."""
