@@ -89,7 +89,13 @@ class MissedChanges(NamedTuple):
         expiries = {
             row_id: expires for row_id, (_, expires) in ledger_index.pending_expiries.items()
         }
-        deferred = _collect_deferred_changes(store)
+
+        # The expiry times of the waiting changes are converted to the ledger's clock.
+        clock_shift_s = ledger_index.index.shift_s
+        deferred: dict[bytes, float | None] = {}
+        for slot_changes in ledger_index.deferred_changes.values():
+            for key, expires in slot_changes.items():
+                deferred[key] = None if expires is None else expires - clock_shift_s
 
         return cls(
             ledger=_summarize_ledger(store, header, process),
@@ -167,18 +173,6 @@ def _count_unsaved(store: EntryStore, owned_slots: Container[int], now: float) -
         if is_owned_user_key and store.tier_of(key, slot, now) != GONE:
             count += 1
     return count
-
-
-def _collect_deferred_changes(store: EntryStore) -> dict[bytes, float | None]:
-    """Return the deferred changes of all slots by key, with expiry times on the ledger's clock."""
-    ledger_index = store.ledger_index
-    clock_shift_s = ledger_index.index.shift_s
-
-    deferred: dict[bytes, float | None] = {}
-    for slot_changes in ledger_index.deferred_changes.values():
-        for key, expires in slot_changes.items():
-            deferred[key] = None if expires is None else expires - clock_shift_s
-    return deferred
 
 
 def _summarize_ledger(store: EntryStore, header: bytes, process: str) -> FoundLedger:
