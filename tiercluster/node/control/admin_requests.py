@@ -203,23 +203,20 @@ class AdminRequests:
             now: Monotonic seconds.
             raft_problem: The cause of the missing quorum, if known.
         """
-        answers = self._time_out_probes(now)
-        answers += self._time_out_commands(quorum_lost_s, raft_problem, now)
+        # Answer the probe requests that are past their deadline.
+        answers: list[AdminAnswer] = []
+        for tier in TIERS:
+            if not self._probes[tier]:
+                continue
 
-        frames = []
-        for pending in self._commands.values():
-            if now >= pending.propose_at:
-                pending.propose_at = now + REPEAT_INTERVAL_S
-                frames.append(pending.frame)
-        return frames, answers
+            detail = "the probe was not answered"
+            report = _encode_report(
+                tier, ok=False, failure="timeout", detail=detail, took_s=PROBE_RESULT_TIMEOUT_S
+            )
+            answers += self._expire_probe_requests(tier, due_by=now, report=report)
 
-    def _time_out_commands(
-        self, quorum_lost_s: float, raft_problem: str | None, now: float
-    ) -> list[AdminAnswer]:
-        """Remove the commands that are past their deadline, and return NO_QUORUM answers for them.
-
-        If the quorum has been missing for longer than an election takes, all commands fail at once.
-        """
+        # Commands that are past their deadline get NO_QUORUM. If the quorum has been missing for
+        # longer than an election takes, all commands fail at once.
         if quorum_lost_s > QUORUM_TIMEOUT_S:
             cause = raft_problem or "too few voters can reach each other"
             message = f"no quorum for {quorum_lost_s:.1f} s: {cause}"
@@ -234,21 +231,14 @@ class AdminRequests:
 
         for request_id in request_ids:
             del self._commands[request_id]
-        return [_refusal(request_id, Status.NO_QUORUM, message) for request_id in request_ids]
+        answers += [_refusal(request_id, Status.NO_QUORUM, message) for request_id in request_ids]
 
-    def _time_out_probes(self, now: float) -> list[AdminAnswer]:
-        """Remove the probe requests that are past their deadline, and return their answers."""
-        answers: list[AdminAnswer] = []
-        for tier in TIERS:
-            if not self._probes[tier]:
-                continue
-
-            detail = "the probe was not answered"
-            report = _encode_report(
-                tier, ok=False, failure="timeout", detail=detail, took_s=PROBE_RESULT_TIMEOUT_S
-            )
-            answers += self._expire_probe_requests(tier, due_by=now, report=report)
-        return answers
+        frames = []
+        for pending in self._commands.values():
+            if now >= pending.propose_at:
+                pending.propose_at = now + REPEAT_INTERVAL_S
+                frames.append(pending.frame)
+        return frames, answers
 
     def _expire_probe_requests(
         self, tier: Tier, due_by: float, report: Result

@@ -151,7 +151,26 @@ class Joining:
 
         if self.stage is old_stage:
             return []
-        return self._on_stage_changed(tier_map, now)
+
+        # Record and log that this process has joined, has lost its membership, or was removed.
+        self.is_offering_disk = False  # No join is pending any more.
+
+        if self.stage is JoinStage.JOINED:
+            self.joined_at = now
+            self._rejoin_at = now + REJOIN_PAUSE_S
+            level = "info"
+        else:
+            self.joined_at = None
+            level = "warning"
+
+        line = log(
+            level,
+            f"membership_{self.stage}",
+            incarnation=self.incarnation,
+            map_version=tier_map.version,
+            reason=me.reason if me is not None else "",
+        )
+        return [line]
 
     def _stage_shown_by(self, me: Member | None, is_stopping: bool) -> JoinStage:
         """Return whether this node's record in the tier map shows this process as a member."""
@@ -172,28 +191,6 @@ class Joining:
         """
         joined_before_stop = me.since_version < self.map.stop.since
         return joined_before_stop and not me.stopping and not is_stopping
-
-    def _on_stage_changed(self, tier_map: TierMap, now: float) -> list[Action]:
-        """Record and log that this process has joined, has lost its membership, or was removed."""
-        me = tier_map.member(self._settings.id)
-        self.is_offering_disk = False  # No join is pending any more.
-
-        if self.stage is JoinStage.JOINED:
-            self.joined_at = now
-            self._rejoin_at = now + REJOIN_PAUSE_S
-            level = "info"
-        else:
-            self.joined_at = None
-            level = "warning"
-
-        line = log(
-            level,
-            f"membership_{self.stage}",
-            incarnation=self.incarnation,
-            map_version=tier_map.version,
-            reason=me.reason if me is not None else "",
-        )
-        return [line]
 
     # --- when to join ---------------------------------------------------------------------------
 
@@ -219,7 +216,13 @@ class Joining:
         # Time spent loading the disk's index must not count as waiting. The thread that loads it
         # sends no reports meanwhile, so measure the wait only up to that thread's last report.
         waited_until = self._shard_reported_at or now
-        if waited_until > self._normal_disk_deadline():
+
+        # Wait longer if the cluster is stopped, and is waiting for this node anyway.
+        timeout_s = self._settings.cold_open_s
+        if self._settings.id in self.map.awaited:
+            timeout_s = max(timeout_s, self._settings.start_wait_s)
+        normal_deadline = max(self._disk_wait_began_at + timeout_s, self.wait_for_disk_until)
+        if waited_until > normal_deadline:
             return True
 
         # Normally, joining without the disk discards its values. But after a crash, we may have a
@@ -230,14 +233,6 @@ class Joining:
             return False
         short_timeout_s = max(MISSED_CHANGES_WAIT_S, self._disk_wait_s)
         return waited_until > self._disk_wait_began_at + short_timeout_s
-
-    def _normal_disk_deadline(self) -> float:
-        """Return until when this node waits for a disk whose values a join would discard."""
-        # Wait longer if the cluster is stopped, and is waiting for this node anyway.
-        timeout_s = self._settings.cold_open_s
-        if self._settings.id in self.map.awaited:
-            timeout_s = max(timeout_s, self._settings.start_wait_s)
-        return max(self._disk_wait_began_at + timeout_s, self.wait_for_disk_until)
 
     def try_to_join(
         self, state: MapState, now: float, wall: float
@@ -349,13 +344,20 @@ class Joining:
         initial_voters = () if tier_map.raft_voters else settings.voters
         hash_secret = b"" if tier_map.cluster_id else self._hash_secret
 
+        # A node that joins an existing cluster must not become the first voter.
+        joins_existing_cluster = bool(settings.joins_through)
+        if joins_existing_cluster and not tier_map.raft_voters:
+            raft_address = ""
+        else:
+            raft_address = settings.raft_address
+
         command = NodeJoined(
             id="",
             by=settings.id,
             node=settings.id,
             cluster=settings.cluster,
             address=settings.address,
-            raft=self._raft_address_for_join(tier_map),
+            raft=raft_address,
             weight=self.weight,
             expected=replaced_incarnation,
             incarnation=self.incarnation,
@@ -371,13 +373,6 @@ class Joining:
             declines_vote=not settings.vote,
         )
         return Proposal(SUBJECT, ("join", self.incarnation, replaced_incarnation), command)
-
-    def _raft_address_for_join(self, tier_map: TierMap) -> str:
-        """Return this node's Raft address, or "" if the node must not become the first voter."""
-        joins_existing_cluster = bool(self._settings.joins_through)
-        if joins_existing_cluster and not tier_map.raft_voters:
-            return ""
-        return self._settings.raft_address
 
     @property
     def _has_run_through_stop(self) -> bool:
@@ -415,7 +410,10 @@ class Joining:
             return ""
 
         # After a crash, only the database of persistent values (the ledger) is left on the disk.
-        report = self._report_on_ledger()
+        # Until the disk opens, our record of its missed writes has the same facts about the ledger.
+        has_disk_opened = self.disk_report is not None and not self.disk_report.failure
+        report: ColdReady | MissedChangesFound | None
+        report = self.disk_report if has_disk_opened else self.missed_changes
         if report is None or report.ledger_map is None:
             return ""
         if self.map.invalidates_ledger(me.id, earlier=report.ledger_map):
@@ -426,13 +424,6 @@ class Joining:
         if process_of(awaited_incarnation) not in report.processes:
             return ""
         return awaited_incarnation
-
-    def _report_on_ledger(self) -> ColdReady | MissedChangesFound | None:
-        """Return the report that says which processes last used the ledger, and under which map."""
-        has_disk_opened = self.disk_report is not None and not self.disk_report.failure
-        if has_disk_opened:
-            return self.disk_report
-        return self.missed_changes  # Our record of the disk's missed writes has those facts too.
 
 
 def _needs_disk_of(node: str, tier_map: TierMap) -> bool:

@@ -103,11 +103,20 @@ class Lifecycle:
         old_stage = self.joining.stage
         actions = self.joining.use_map(tier_map, now, is_stopping=self.stopping.is_stopping)
         if self.joining.stage is not old_stage:
-            self._on_stage_changed(tier_map, now)
+            # Reset the state that belongs to the previous join stage.
+            record = tier_map.member(self._settings.id)
+            self.stopping.on_membership_changed(now)
+            self._keeps_running_if_removed = record is not None and record.votes
+            self._has_handled_removal = False
+            if self.is_joined:
+                self._was_left_out_of_recovery = False
 
         # An operator may have replaced the voters by force, and left this node out. Usually another
         # member tells us. But an old voter that still had a quorum sees it only in the map.
-        shows_new_recovery = is_caught_up and _has_new_recovery(old_map, tier_map)
+        had_map = old_map.version > 0
+        shows_new_recovery = (
+            is_caught_up and had_map and tier_map.recovery_version > old_map.version
+        )
         were_voters_replaced = were_voters_replaced_without_us or shows_new_recovery
         me = self.joining.member  # None unless this process is a member
         if were_voters_replaced and me is None:
@@ -122,15 +131,6 @@ class Lifecycle:
 
         self.stopping.wait_for_other_stops(old_map, now)
         return actions
-
-    def _on_stage_changed(self, tier_map: TierMap, now: float) -> None:
-        """Reset the state that belongs to the previous join stage."""
-        me = tier_map.member(self._settings.id)
-        self.stopping.on_membership_changed(now)
-        self._keeps_running_if_removed = me is not None and me.votes
-        self._has_handled_removal = False
-        if self.is_joined:
-            self._was_left_out_of_recovery = False
 
     def proposals(
         self, state: MapState, is_caught_up: bool, now: float, wall: float, may_join: bool = True
@@ -271,9 +271,3 @@ class Lifecycle:
 
         self._exit_error = message
         return [log("critical", event, remedy=message), *self.stopping.stop(now)]
-
-
-def _has_new_recovery(old_map: TierMap, new_map: TierMap) -> bool:
-    """Return whether the voters were replaced by force between these two maps."""
-    had_map = old_map.version > 0
-    return had_map and new_map.recovery_version > old_map.version

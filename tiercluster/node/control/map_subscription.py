@@ -368,30 +368,22 @@ class MapSubscriber:
             if has_missed_versions and self._is_upstream_trusted:
                 self._renewed_at = -math.inf  # Renew the subscription at once, to get them.
             return
-        self._use_received_map(new_map, update)
-
-    def _use_received_map(self, new_map: TierMap, update: MapUpdate) -> None:
-        """Decide from the upstream's map whether to trust it, and adopt the map if it is newer."""
-        known_map = self._subscribed.map
-        was_trusted = self._is_upstream_trusted
 
         # A node without a map trusts any upstream. Otherwise the map must not come from voters that
         # have since been replaced.
         is_trusted = not known_map.members or _is_of_current_voters(new_map, known_map)
+        was_trusted = self._is_upstream_trusted
         self._is_upstream_trusted = is_trusted
 
         if is_trusted and new_map.version > known_map.version:
             events = (decode_event(encoded) for encoded in update.events)
             self._subscribed.use_map(new_map, events)
         if is_trusted and not was_trusted:
-            self._resend_unanswered()  # Our commands have been held back until now.
+            # Our commands have been held back until now. Forward them under new request ids.
+            for request_id in list(self._unanswered):
+                command = self._unanswered.pop(request_id)
+                self._forward(command)
         self._subscribed.deliver_ready_results()
-
-    def _resend_unanswered(self) -> None:
-        """Forward all commands that have no answer yet again, under new request ids."""
-        for request_id in list(self._unanswered):
-            command = self._unanswered.pop(request_id)
-            self._forward(command)
 
     def _on_foreign_cluster(self, address: str, has_our_name: bool) -> None:
         """Record that a different cluster answers at an address, and exit if it replaces ours.
@@ -560,7 +552,17 @@ class Upstream:
         """
         other_members = [member for member in tier_map.present if member.id != self._node]
         other_members.sort(key=self._rank)
-        candidates = self._list_candidates(other_members, seeds)
+
+        # The seeds come first only until a subscription has succeeded. Later, a seed may be another
+        # name for the member that has just failed.
+        voters = [member.address for member in other_members if member.votes]
+        candidates = [*voters, *seeds] if self._has_subscribed else [*seeds, *voters]
+
+        # Each round also tries a different non-voter, which may know of new voters.
+        non_voters = sorted(member.address for member in other_members if not member.votes)
+        if non_voters:
+            candidates.append(non_voters[self._rounds % len(non_voters)])
+
         if not candidates:
             return None
 
@@ -576,19 +578,6 @@ class Upstream:
         self._is_confirmed = False
         self.leave_at = now + UPSTREAM_TIMEOUT_S
         return address
-
-    def _list_candidates(self, other_members: list[Member], seeds: Sequence[str]) -> list[str]:
-        """Return the addresses to try in this round, in order; ``seeds`` are from the settings."""
-        # The seeds come first only until a subscription has succeeded. Later, a seed may be another
-        # name for the member that has just failed.
-        voters = [member.address for member in other_members if member.votes]
-        candidates = [*voters, *seeds] if self._has_subscribed else [*seeds, *voters]
-
-        # Each round also tries a different non-voter, which may know of new voters.
-        non_voters = sorted(member.address for member in other_members if not member.votes)
-        if non_voters:
-            candidates.append(non_voters[self._rounds % len(non_voters)])
-        return candidates
 
     def _rank(self, member: Member) -> tuple[bool, bool, int]:
         """Return a sort key that puts healthy members first, except the upstream just left.

@@ -347,23 +347,37 @@ class QuorumStatus:
         if self.missed_recovery_version is not None:
             if map_version < self.missed_recovery_version:
                 return []
-            return self._finish_following_recovery()
+
+            # That map has arrived, so end the subscription, unless it is needed anyway.
+            self.missed_recovery_version = None
+            self._resubscribed_at = -math.inf
+            if self._log_error is not None or self.needs_subscription:
+                return []
+            return [Unsubscribe()]
 
         # A node without a usable Raft log is always subscribed, so there is nothing to decide.
         if not self.is_voter or self._log_error is not None:
             self._clear_left_behind()
             return []
 
-        log_lines = self._update_cut_off(map_version, now)
-        return log_lines + self._switch_map_source(state, now)
-
-    def _update_cut_off(self, map_version: int, now: float) -> list[Action]:
-        """Record whether our Raft worker is cut off, and return a log line if that has changed."""
         was_cut_off = self._is_cut_off
         self._is_cut_off = self._detect_cut_off(map_version, now)
-        if self._is_cut_off == was_cut_off:
-            return []
-        return [self._cut_off_log_line(map_version)]
+        actions: list[Action] = []
+        if self._is_cut_off != was_cut_off:
+            actions.append(self._cut_off_log_line(map_version))
+
+        # If the worker hangs, subscribe without waiting for a sign that the others are ahead. If it
+        # was the leader, they may have nothing to decide except this node's own proposals.
+        # All voters may then subscribe to each other. That is harmless, as none reports a quorum.
+        needed_subscription = self.needs_subscription
+        self.needs_subscription = self._is_stalled or self._is_cut_off
+
+        if self.needs_subscription and not needed_subscription:
+            actions.append(SubscribeToPeer(state, first=self._best_peer_address(state.map)))
+        elif needed_subscription and not self.needs_subscription:
+            self._use_status(self._worker_status, now)
+            actions.append(Unsubscribe())
+        return actions
 
     def _cut_off_log_line(self, map_version: int) -> Action:
         """Return the log line for a Raft worker that has lost or regained its quorum."""
@@ -381,29 +395,6 @@ class QuorumStatus:
             map_version=map_version,
             effect="this node is no longer cut off from the other voters",
         )
-
-    def _finish_following_recovery(self) -> list[Action]:
-        """End the subscription that has delivered a forced change of voters, unless it's needed."""
-        self.missed_recovery_version = None
-        self._resubscribed_at = -math.inf
-        if self._log_error is not None or self.needs_subscription:
-            return []
-        return [Unsubscribe()]
-
-    def _switch_map_source(self, state: MapState, now: float) -> list[Action]:
-        """Subscribe to another member when the Raft worker falls behind, and return afterwards."""
-        # If the worker hangs, subscribe without waiting for a sign that the others are ahead. If it
-        # was the leader, they may have nothing to decide except this node's own proposals.
-        # All voters may then subscribe to each other. That is harmless, as none reports a quorum.
-        needed_subscription = self.needs_subscription
-        self.needs_subscription = self._is_stalled or self._is_cut_off
-
-        if self.needs_subscription and not needed_subscription:
-            return [SubscribeToPeer(state, first=self._best_peer_address(state.map))]
-        if needed_subscription and not self.needs_subscription:
-            self._use_status(self._worker_status, now)
-            return [Unsubscribe()]
-        return []
 
     def _best_peer_address(self, tier_map: TierMap) -> str:
         """Return the address of the member with the newest map, or else the configured address."""

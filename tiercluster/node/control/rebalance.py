@@ -148,7 +148,11 @@ class Rebalancer:
         leaving = [me, *also_leaving]
 
         # After the handover this node keeps nothing, so any value without a copy would be lost.
-        if self._is_still_copying(me, leaving, tier_map):
+        if me.serves and not self._others_have_entries_of(leaving, tier_map):
+            return []
+
+        # Large values are stored as files (parts), which are copied separately.
+        if any(self.uncopied_parts.get(member.id) for member in leaving):
             return []
 
         # The map records who leaves with values for which no other member had room.
@@ -166,14 +170,6 @@ class Rebalancer:
             keeping=tuple(with_last_copies),
         )
         return [Proposal("hand over", key=tier_map.version, command=command)]
-
-    def _is_still_copying(self, me: Member, leaving: list[Member], tier_map: TierMap) -> bool:
-        """Return whether the members that stay have yet to copy data from the leaving ones."""
-        if me.serves and not self._others_have_entries_of(leaving, tier_map):
-            return True
-
-        # Large values are stored as files (parts), which are copied separately.
-        return any(self.uncopied_parts.get(member.id) for member in leaving)
 
     def _others_have_entries_of(self, leaving: list[Member], tier_map: TierMap) -> bool:
         """Return whether the serving members that stay have all entries of the leaving members."""

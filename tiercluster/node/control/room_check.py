@@ -113,7 +113,13 @@ class RoomCheck:
             return [_log_skipped_check(because="no other disk is in service")]
 
         self.stage = RoomStage.ASKING
-        return [AskStatuses(_choose_sample(members_with_disk, tier_map))]
+
+        # Ask one member on each of a few machines.
+        one_per_machine = {tier_map.node_id_of(member): member for member in members_with_disk}
+
+        # The members with the largest weights store the most keys, and so are the best sample.
+        heaviest_first = sorted(one_per_machine.values(), key=lambda member: -member.weight)
+        return [AskStatuses(tuple(heaviest_first[:MAX_SAMPLED_MACHINES]))]
 
     def _members_of_other_machines(self, tier_map: TierMap) -> list[Member]:
         """Return all members, except for this one and the other shards of its machine."""
@@ -175,7 +181,12 @@ class RoomCheck:
         fullest = self._estimate_fullest_disk(weight, sample, tier_map)
         if fullest.fill_ratio > 1:  # That disk would overflow.
             reason = NO_ROOM.format(weight=weight, node=fullest.node, times=fullest.fill_ratio)
-            if self._is_worse_than_fallback(fullest, ideal_weight, sample, tier_map):
+
+            # A cluster that is full already must be able to grow, so an overflow alone is no reason
+            # to decline a weight. Compare with the current weight or, for a new machine, the ideal.
+            fallback_weight = self._current_weight or ideal_weight
+            fullest_with_fallback = self._estimate_fullest_disk(fallback_weight, sample, tier_map)
+            if fullest.fill_ratio > ROUNDING_TOLERANCE * fullest_with_fallback.fill_ratio:
                 return self._decline(reason, self._advise(ideal_weight), tier_map)
 
             # The overflow is no worse than with the fallback weight, so the weight is accepted.
@@ -187,22 +198,6 @@ class RoomCheck:
         if deviation_factor > MAX_DEVIATION_FACTOR:
             return [log("warning", "weight_out_of_proportion", remedy=self._advise(ideal_weight))]
         return []
-
-    def _is_worse_than_fallback(
-        self,
-        fullest: _DiskLoad,
-        ideal_weight: float,
-        sample: Mapping[Member, NodeStatus],
-        tier_map: TierMap,
-    ) -> bool:
-        """Return whether the requested weight overfills a disk more than the alternative would.
-
-        A cluster that is full already must be able to grow, so an overflow alone is no reason to
-        decline a weight. The alternative is the current weight or, for a new machine, the ideal.
-        """
-        fallback_weight = self._current_weight or ideal_weight
-        fullest_with_fallback = self._estimate_fullest_disk(fallback_weight, sample, tier_map)
-        return fullest.fill_ratio > ROUNDING_TOLERANCE * fullest_with_fallback.fill_ratio
 
     def _advise(self, ideal_weight: float) -> str:
         """Return the text that tells the operator which weight suits this node's disk."""
@@ -288,25 +283,12 @@ def _disk_size_of(status: NodeStatus) -> int:
     return status.tier(Tier.COLD).capacity_bytes
 
 
-def _weight_of(nodes: set[str], tier_map: TierMap) -> float:
-    """Return the total weight of these members in the hash ring that is currently in force."""
-    return fsum(weight for node, weight, _, _ in tier_map.ring if node in nodes)
-
-
 def _weight_of_this_machine(members_elsewhere: list[Member], tier_map: TierMap) -> float:
-    """Return the total weight of the members that run on this machine."""
+    """Return the total weight of this machine's members in the hash ring that is in force."""
     all_ids = {member.id for member in tier_map.present}
     ids_elsewhere = {member.id for member in members_elsewhere}
-    return _weight_of(all_ids - ids_elsewhere, tier_map)
-
-
-def _choose_sample(members: list[Member], tier_map: TierMap) -> tuple[Member, ...]:
-    """Choose a few members, each on a different machine, to ask how full their disks are."""
-    one_per_machine = {tier_map.node_id_of(member): member for member in members}
-
-    # The members with the largest weights store the most keys, and so are the best sample.
-    heaviest_first = sorted(one_per_machine.values(), key=lambda member: -member.weight)
-    return tuple(heaviest_first[:MAX_SAMPLED_MACHINES])
+    own_ids = all_ids - ids_elsewhere
+    return fsum(weight for node, weight, _, _ in tier_map.ring if node in own_ids)
 
 
 def _weight_per_byte(sample: Mapping[Member, NodeStatus]) -> float:

@@ -227,14 +227,9 @@ class Stopping:
             return []  # The stop is still being announced.
 
         is_in_running_cluster = self._joining.stage is JoinStage.JOINED and not tier_map.is_stopped
-        if has_keys_to_hand_over and is_in_running_cluster:
-            return self._wait_for_copies(tier_map, deadline, can_commit, now)
-        return self._stop_serving(now)  # The handover is complete, or none is needed.
+        if not (has_keys_to_hand_over and is_in_running_cluster):
+            return self._stop_serving(now)  # The handover is complete, or none is needed.
 
-    def _wait_for_copies(
-        self, tier_map: TierMap, deadline: HandoverDeadline, can_commit: bool, now: float
-    ) -> list[Action]:
-        """Wait for others to copy our entries. Give up at the deadline, or without a quorum."""
         # For each member that is still copying, the number of slots that it lacks.
         missing_slots = {node: count for node, count in deadline.missing_slots.items() if count > 0}
 
@@ -369,27 +364,24 @@ class Stopping:
         if is_stopped_by_command and self._settings.stay_after_stop:
             return []  # Stay idle: a supervisor would restart the process, whatever its exit code.
 
-        needed_until = self._update_needed_until(silent_members, now)
+        # The map marks all members DOWN together, once the last one has saved its entries.
+        me = self._joining.member
+        are_others_still_saving = me is not None and me.stopping
+        if are_others_still_saving:
+            # Wait without limit for the members that answer. It may be impossible to mark silent
+            # ones DOWN, so they get only a grace period.
+            if _is_live_member_saving(tier_map, silent_members):
+                self._last_needed_at = now
+            needed_until = self._last_needed_at + MAX_ELECTION_S
+        else:
+            needed_until = self._last_needed_at + _linger_after_stop_s(tier_map)
+
         can_commit = quorum_lost_s <= MAX_ELECTION_S  # Without a quorum, waiting would not help.
         if can_commit and now < needed_until:
             return []
 
         self.stop_orders.append(Dismiss())
         return [TellShard(Dismiss())]
-
-    def _update_needed_until(self, silent_members: Container[str], now: float) -> float:
-        """Return until when the other members of a stopping cluster may still need this node."""
-        # The map marks all members DOWN together, once the last one has saved its entries.
-        me = self._joining.member
-        are_others_still_saving = me is not None and me.stopping
-        if not are_others_still_saving:
-            return self._last_needed_at + _linger_after_stop_s(self._map)
-
-        # Wait without limit for the members that answer. It may be impossible to mark silent ones
-        # DOWN, so they get only a grace period.
-        if _is_live_member_saving(self._map, silent_members):
-            self._last_needed_at = now
-        return self._last_needed_at + MAX_ELECTION_S
 
     def note_shard_is_alive(self, now: float) -> None:
         """Restart the shard's timeout, so that a long save is not mistaken for a hang."""
