@@ -352,15 +352,9 @@ def _may_take_slot_from_holder(before: TierMap, after: TierMap) -> bool:
     # reshuffle the replicas.
     if before.is_rebalancing or before.spreads_copies_over_hosts:
         return True
-    return _may_replace_holder(before, after)
 
-
-def _may_replace_holder(before: TierMap, after: TierMap) -> bool:
-    """Return whether a member may stop storing a slot, because another takes its place.
-
-    That happens, for example, if the hash ring changes or the slot's regular replica is back. It
-    does not happen merely because some member fails, or begins to copy entries.
-    """
+    # Otherwise a member stops storing a slot only if another takes its place, as when the hash ring
+    # changes or the regular replica is back. A failure or a new backfill does not do that.
     has_placement_changed = before.ring != after.new_ring or before.copies != after.copies
     has_failed_disk_returned = bool(before.excluded_disks - after.excluded_disks)
     return (

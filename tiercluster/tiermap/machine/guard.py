@@ -111,7 +111,12 @@ class Guard:
         # Otherwise their number is limited.
         allowed = self.allowed_out(len(members))
         if len(affected) > allowed:
-            return _describe_too_many_out(tier, out_before, len(members), allowed)
+            verb = "is" if len(out_before) == 1 else "are"
+            named = listed(f"{node}/{tier}" for node in out_before)
+            already = (
+                f"{len(out_before)} of {len(members)} {tier} tiers {verb} already out of service"
+            )
+            return f"{already} ({named}); max_unavailable allows {allowed}"
 
         # So is their share of the total weight, unless only a single tier would be out.
         weight_share = _total_weight(affected) / _total_weight(members)
@@ -254,16 +259,6 @@ def unavailable(tier_map: TierMap, tier: Tier) -> tuple[str, ...]:
 
 def _total_weight(members: Sequence[Member]) -> float:
     return sum(member.weight for member in members)
-
-
-def _describe_too_many_out(
-    tier: Tier, were_out: tuple[str, ...], members: int, allowed: int
-) -> str:
-    """Word the refusal for a change that would exceed the ``allowed`` number of tiers out."""
-    verb = "is" if len(were_out) == 1 else "are"
-    named = listed(f"{node}/{tier}" for node in were_out)
-    already = f"{len(were_out)} of {members} {tier} tiers {verb} already out of service"
-    return f"{already} ({named}); max_unavailable allows {allowed}"
 
 
 def _has_available_tier(tier_map: TierMap) -> bool:

@@ -131,7 +131,14 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
         if isinstance(member, Verdict):
             return member
 
-        after = with_member(after, _mark_handed_over(member, command))
+        has_values_nobody_took = member.id in command.keeping
+        leaving_member = replace(
+            member,
+            handed_over=True,
+            stopping=member.stopping or command.stops,  # Its earlier announcement may be lost.
+            keeps_last_copies=member.keeps_last_copies or has_values_nobody_took,
+        )
+        after = with_member(after, leaving_member)
         if member.serves:
             leaving_owners.add(member.id)
 
@@ -143,17 +150,6 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
     if obstacle is not None:
         return stale(obstacle)
     return done(after, f"other nodes have taken over the keys of {names}")
-
-
-def _mark_handed_over(member: Member, command: HandedOver) -> Member:
-    """Return the record of a member that has given up its slots."""
-    has_values_nobody_took = member.id in command.keeping
-    return replace(
-        member,
-        handed_over=True,
-        stopping=member.stopping or command.stops,  # Its earlier announcement may be lost.
-        keeps_last_copies=member.keeps_last_copies or has_values_nobody_took,
-    )
 
 
 def _describe_leaving_members(command: HandedOver) -> str:
@@ -439,7 +435,9 @@ def _with_replication_state(
     catching_up: tuple[str, ...] = ()
     if not _has_rejoined_or_left(previous, member):
         out_of_sync, catching_up = _divide_missed_owners(member, is_still_up)
-    is_newly_out_of_sync = _has_new_missed_owner(previous, out_of_sync)
+
+    out_of_sync_before = () if previous is None else previous.out_of_sync
+    is_newly_out_of_sync = any(owner not in out_of_sync_before for owner in out_of_sync)
 
     # A member that has just joined, or regained a tier, starts empty and copies everything.
     starts_empty = _begins_backfill(previous, member)
@@ -457,12 +455,6 @@ def _with_replication_state(
         emptied_version=version if starts_empty else member.emptied_version,
         guest_slots=member.guest_slots if keeps_guest_slots else (),
     )
-
-
-def _has_new_missed_owner(previous: Member | None, out_of_sync: tuple[str, ...]) -> bool:
-    """Return whether a replica has fallen out of sync with an owner since the previous map."""
-    out_of_sync_before = () if previous is None else previous.out_of_sync
-    return any(owner not in out_of_sync_before for owner in out_of_sync)
 
 
 def _divide_missed_owners(

@@ -74,7 +74,9 @@ def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
 
     # Keep the autopilot from giving back a vote that the operator removes.
     updated_member = member
-    if _removes_vote_for_good(tier_map, command):
+    is_removal = not command.raft  # Only a voter needs a Raft address.
+    cancels_addition = tier_map.voter_change.learner == command.node
+    if is_removal and not cancels_addition:
         updated_member = replace(member, declines_vote=True)
 
     if verdict.after is not None:  # The request has begun or canceled a change.
@@ -96,13 +98,6 @@ def _override_autopilot(tier_map: TierMap, member: Member, reason: str) -> Verdi
     """Accept an operator's request: store the member's record, and reset the autopilot."""
     after = with_member(tier_map, member)
     return done(replace(after, autopilot=AUTOPILOT_IDLE), reason)
-
-
-def _removes_vote_for_good(tier_map: TierMap, command: ChangeVoters) -> bool:
-    """Return whether the operator removes a vote, other than to cancel a request to add it."""
-    is_removal = not command.raft  # Only a voter needs a Raft address.
-    cancels_addition = tier_map.voter_change.learner == command.node
-    return is_removal and not cancels_addition
 
 
 def offer_vote(tier_map: TierMap, command: OfferVote) -> Verdict:
@@ -227,7 +222,12 @@ def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
     if not is_about_pending_change or member not in tier_map.next_voters:
         return stale("that change of the voters is no longer pending")
 
-    ready_incarnations = _list_ready_voters(tier_map, member, is_ready=command.is_ready)
+    # List the future voters that are ready, given this member's answer.
+    others = [voter for voter in tier_map.next_voters if voter is not member]
+    ready_voters = [voter for voter in others if tier_map.is_ready_to_vote(voter)]
+    if command.is_ready:
+        ready_voters.append(member)
+    ready_incarnations = tuple(sorted(voter.incarnation for voter in ready_voters))
     if ready_incarnations == change.ready:
         return noop(f"{member.id} has said so already")
 
@@ -238,15 +238,6 @@ def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
 
     verb = "can" if command.is_ready else "cannot"
     return done(after, f"{member.id} {verb} vote")
-
-
-def _list_ready_voters(tier_map: TierMap, member: Member, *, is_ready: bool) -> tuple[str, ...]:
-    """Return the incarnations of the future voters that are ready, given one member's answer."""
-    others = [voter for voter in tier_map.next_voters if voter is not member]
-    ready_voters = [voter for voter in others if tier_map.is_ready_to_vote(voter)]
-    if is_ready:
-        ready_voters.append(member)
-    return tuple(sorted(voter.incarnation for voter in ready_voters))
 
 
 def _complete_change(tier_map: TierMap, member: Member) -> Verdict:
