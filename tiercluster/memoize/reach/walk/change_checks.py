@@ -95,18 +95,13 @@ def _add_identity_guards(guards: Guards, hashed: HashedValue) -> None:
 
     content_guards = hashed.hasher.guards
     if not content_guards.is_empty:
-        _watch_for_constant_declaration(guards, hashed.value)
+        # Fail if the user later declares the value with `constant`. Checking its contents is
+        # needless from then on, so the next call picks cheaper guards.
+        get_declaration = partial(DECLARED_CONSTANTS.get, id(hashed.value))
+        current_declaration = get_declaration()
+        guards.expect(get_declaration, current_declaration)
+
         guards.extend(content_guards)
-
-
-def _watch_for_constant_declaration(guards: Guards, value: Any) -> None:
-    """Add a guard that fails if the user later declares a value with `constant`.
-
-    Checking the value's contents is needless from then on, so the next call picks cheaper guards.
-    """
-    get_declaration = partial(DECLARED_CONSTANTS.get, id(value))
-    current_declaration = get_declaration()
-    guards.expect(get_declaration, current_declaration)
 
 
 def _has_digest(

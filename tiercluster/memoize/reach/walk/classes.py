@@ -54,31 +54,16 @@ class ClassAnalyzer:
         self._findings.definitions.classes.append(cls)
         self._findings.definitions.class_labels[id(cls)] = str(symbol)
 
-        bases_and_fields = self._watch_bases_and_list_fields(cls)
-        self._watch_for_new_members(cls)
-
-        self._introspection.add_metadata_if_read(symbol, cls, context)
-        self._add_subclasses_if_read(symbol, cls, context)
-        self._add_annotations(cls, context)
-        self._add_members(symbol, cls, context)
-
-        # The bases and fields may hold a library's objects, so skip whatever cannot be hashed.
-        lenient = context.ignoring_unhashable()
-        label = f"the definition of {symbol}"
-        return self._variables.add_value(label, bases_and_fields, lenient, owner=cls)
-
-    def _watch_bases_and_list_fields(self, cls: type) -> tuple[Any, ...]:
-        """Return a class's metaclass, bases and fields, and notice if the bases are replaced."""
         bases = self._guards.watch_attribute(cls, "__bases__")
-        return type(cls), bases, declared_fields(cls)
+        bases_and_fields = (type(cls), bases, declared_fields(cls))
 
-    def _watch_for_new_members(self, cls: type) -> None:
-        """Notice if the program later adds a member, or changes the defaults of a named tuple."""
+        # Notice if the program later adds a member, or changes the defaults of a named tuple.
         self._guards.watch_contents(vars(cls))
         if issubclass(cls, tuple):
             self._guards.watch_attribute(cls.__new__, "__defaults__")
 
-    def _add_subclasses_if_read(self, symbol: Symbol, cls: type, context: Context) -> None:
+        # The docstring, the annotations and the subclasses matter only if some code reads them.
+        self._introspection.add_metadata_if_read(symbol, cls, context)
         subclasses = VariableRef(
             symbol=Symbol(SymbolKind.OTHER, f"subclasses of {symbol}"),
             getter=partial(type.__subclasses__, cls),
@@ -87,13 +72,19 @@ class ClassAnalyzer:
         )
         self._state.defer_until_read("__subclasses__", partial(self._variables.add, subclasses))
 
-    def _add_annotations(self, cls: type, context: Context) -> None:
         annotations = annotations_of(cls)
         namespace = globals_in(module_defining(cls))
         self._introspection.add_quoted_types(namespace, annotations.values(), context)
 
         # A library may fill these fields from environment variables of the same names.
         self._findings.names.read.update(annotations)
+
+        self._add_members(symbol, cls, context)
+
+        # The bases and fields may hold a library's objects, so skip whatever cannot be hashed.
+        lenient = context.ignoring_unhashable()
+        label = f"the definition of {symbol}"
+        return self._variables.add_value(label, bases_and_fields, lenient, owner=cls)
 
     def _add_members(self, class_symbol: Symbol, cls: type, context: Context) -> None:
         """Add a class's methods and attributes to the cache key, except for generated ones."""
@@ -110,7 +101,13 @@ class ClassAnalyzer:
             # Notice if the program later replaces the member.
             self._guards.expect(partial(vars(cls).get, name), member)
 
-            content = self._content_to_hash(cls, name, member, base_libraries)
+            content = unwrap_descriptor(member)  # for a property, its getter and setter
+            if base_libraries and is_library_name_table(cls, name, member):
+                # A library has built this dict, in an order that may differ between processes. So
+                # hash a sorted copy, and watch the original.
+                self._guards.watch_contents(member, dict.values(member))
+                content = dict(sorted(dict.items(member)))
+
             variable = VariableRef(
                 symbol=Symbol(SymbolKind.ATTRIBUTE, qualified_name),
                 getter=partial(_return_unchanged, content),
@@ -119,21 +116,6 @@ class ClassAnalyzer:
                 name=name,
             )
             self._add_member(variable, member, base_libraries, field_libraries)
-
-    def _content_to_hash(
-        self, cls: type, name: str, member: Any, base_libraries: Collection[str]
-    ) -> Any:
-        """Return what to hash for a member. For a property, that is its getter and setter."""
-        content = unwrap_descriptor(member)
-        if base_libraries and is_library_name_table(cls, name, member):
-            # A library has built this dict, in an order that may differ between processes.
-            return self._sorted_copy_of(member)
-        return content
-
-    def _sorted_copy_of(self, table: dict[str, Any]) -> dict[str, Any]:
-        """Return a sorted copy of a dict, and add checks that notice a change of the original."""
-        self._guards.watch_contents(table, dict.values(table))
-        return dict(sorted(dict.items(table)))
 
     def _add_member(
         self,
@@ -163,15 +145,16 @@ class ClassAnalyzer:
             self._add_connections_in(member, variable)
 
         if package is not None and package in field_libraries:
-            self._report_unhashable_field(variable, library=package)
+            # A field refers to all of the library's state. The user can pass ``version=`` or
+            # ``untracked=`` to have the function cached all the same.
+            options = variable.context.tracking
+            user_has_opted_out = options.has_version or options.is_untracked(package)
+            is_private = variable.name.startswith("_")
+            if not is_private and not user_has_opted_out:
+                self._state.add_hidden_input(messages.library_fields(package), variable.context)
             return
 
-        self._add_now_or_if_read(variable, member, is_library_metadata=is_library_metadata)
-
-    def _add_now_or_if_read(
-        self, variable: VariableRef, member: Any, *, is_library_metadata: bool
-    ) -> None:
-        """Add a class member to the key. If it may be bookkeeping, wait until code reads it."""
+        # If the member may be bookkeeping, wait until some code reads it.
         name = variable.name
         add_to_key = partial(self._variables.add, variable)
         if type(member) in (int, float):  # it may be a counter that the code only increments
@@ -180,18 +163,6 @@ class ClassAnalyzer:
             self._state.defer_until_read(name, add_to_key)
         else:
             add_to_key()
-
-    def _report_unhashable_field(self, field: VariableRef, library: str) -> None:
-        """Report a field such as an ORM's column, unless the user has said how to deal with it.
-
-        Such a field refers to all of the library's state, so it cannot be hashed. The user can pass
-        ``version=`` or ``untracked=`` to have the function cached all the same.
-        """
-        options = field.context.tracking
-        user_has_opted_out = options.has_version or options.is_untracked(library)
-        is_private = field.name.startswith("_")
-        if not is_private and not user_has_opted_out:
-            self._state.add_hidden_input(messages.library_fields(library), field.context)
 
     def _add_connections_in(self, metadata: Any, variable: VariableRef) -> None:
         """Add the connections in a library's data about a class, such as a model's database."""

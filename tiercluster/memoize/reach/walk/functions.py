@@ -28,7 +28,6 @@ from tiercluster.memoize.reach.tracking import (
     Context,
     IfUnhashable,
     Tracked,
-    Tracking,
 )
 from tiercluster.memoize.reach.uses import (
     WrittenParts,
@@ -75,7 +74,12 @@ class FunctionAnalyzer:
         ``label`` is the function's unique name within the key, and ``context`` has the options for
         hashing its variables.
         """
-        analysis = analyze(self._watch_code(function))
+        code: CodeType = self.state.guards.watch_attribute(function, "__code__")
+        if function.__closure__:
+            # The attribute is read-only, but IPython's ``%autoreload`` replaces it all the same.
+            self.state.guards.watch_attribute(function, "__closure__")
+
+        analysis = analyze(code)
         if not is_user_code(function):
             return self._analyze_library_function(label, function, analysis, context)
 
@@ -84,14 +88,6 @@ class FunctionAnalyzer:
             # the user's, so report those again.
             context = context.reporting_if_unhashable()
         return self._analyze_user_function(label, function, analysis, context)
-
-    def _watch_code(self, function: FunctionType) -> CodeType:
-        """Return a function's code, and notice if that or its closure is replaced later."""
-        code: CodeType = self.state.guards.watch_attribute(function, "__code__")
-        if function.__closure__:
-            # The attribute is read-only, but IPython's ``%autoreload`` replaces it all the same.
-            self.state.guards.watch_attribute(function, "__closure__")
-        return code
 
     # --- the user's functions -------------------------------------------------------------------
 
@@ -112,9 +108,22 @@ class FunctionAnalyzer:
         self.state.budget.spend(self.state.current_package, analysis.size)
         self.state.findings.definitions.functions.append(function)
 
-        analysis = self._drop_lookups_with_unknown_keys(function, analysis)
-        strings = self._record_reads_and_writes(label, function, analysis, context)
-        self._add_defaults_and_attributes(label, function, context)
+        # Treat ``rates[country]`` as a use of all of ``rates``, unless ``country`` will be known.
+        # Only the arguments of the cached function itself are known when a key is derived.
+        is_cached_function = function is self.state.origin.root
+        known_keys = self.state.known_parameters if is_cached_function else ()
+        uses = tuple(use.with_known_keys(known_keys) for use in analysis.uses)
+        analysis = analysis._replace(uses=uses)
+
+        global_names = [use.name for use in analysis.uses if use.is_global]
+        names = analysis.possible_attribute_names.union(global_names)
+        self._record_reads_and_writes(label, analysis, names)
+        strings = self.queries.collect(function, names, context)
+
+        # Add the values that the function object itself holds.
+        self._add_defaults(label, function, context)
+        self._add_attributes_if_read(label, function, context)
+        self.introspection.add_metadata_if_read(label, function, context)
         self.introspection.add_quoted_types_in_body(function, context)
 
         # The name can affect a result: pandas names a column after the function that fills it.
@@ -122,8 +131,20 @@ class FunctionAnalyzer:
         script_path = self._script_path(function)
 
         closure_labels = self._add_closure(label, function, analysis.uses, context)
-        global_labels = self._add_globals(function, analysis, context)
-        import_labels = self._add_imports(function, analysis, strings, context)
+
+        bookkeeping = bookkeeping_globals(function.__code__)
+        global_labels = [
+            self.references.add_global(function.__globals__, use, context)
+            for use in analysis.uses
+            if use.is_global and use.name not in bookkeeping
+        ]
+
+        # A string such as "jobs.daily:run" may be imported by a library, so treat it as an import.
+        statements = [*analysis.imports, *imports_named_in(strings)]
+        import_labels = [
+            self.local_imports.add(function, analysis, each, context) for each in statements
+        ]
+
         return [
             analysis.digest,
             function_name,
@@ -133,60 +154,46 @@ class FunctionAnalyzer:
             import_labels,
         ]
 
-    def _add_defaults_and_attributes(
-        self, label: str, function: FunctionType, context: Context
-    ) -> None:
-        """Add the values that the function object itself holds, such as defaults, to the key."""
-        self._add_defaults(label, function, context)
-        self._add_attributes_if_read(label, function, context)
-        self.introspection.add_metadata_if_read(label, function, context)
-
     def _record_reads_and_writes(
-        self, label: str, function: FunctionType, analysis: CodeAnalysis, context: Context
-    ) -> set[str]:
-        """Record the names that a function reads and writes, and return the strings that it uses.
+        self, label: str, analysis: CodeAnalysis, names: frozenset[str]
+    ) -> None:
+        """Record the names that a function reads and writes.
 
         These records decide later what else goes into the key. For example, a class attribute that
-        is only incremented is a counter, and stays out.
+        is only incremented is a counter, and stays out. ``names`` has all the globals, attributes
+        and strings in the function's code.
         """
-        global_names = [use.name for use in analysis.uses if use.is_global]
-        names = analysis.possible_attribute_names.union(global_names)
-        self._record_names(analysis, names)
-        self._record_assignments(label, analysis)
-        self._record_mutations(label, analysis)
-        return self.queries.collect(function, names, context)
+        # A function's attribute is hashed only if some code reads an attribute of that name, and a
+        # string may name an input file.
+        findings = self.state.findings
+        findings.names.possible_attributes |= analysis.possible_attribute_names
+        findings.names.possible_attributes.update(_attributes_read_indirectly(names))
+        findings.names.read |= analysis.names_read
+        findings.files.strings |= analysis.strings
 
-    def _add_globals(
-        self, function: FunctionType, analysis: CodeAnalysis, context: Context
-    ) -> list[str | None]:
-        """Add the globals that a function uses to the cache key, and return their labels."""
-        bookkeeping = bookkeeping_globals(function.__code__)
-        return [
-            self.references.add_global(function.__globals__, use, context)
-            for use in analysis.uses
-            if use.is_global and use.name not in bookkeeping
-        ]
+        if can_read_any_variable(analysis):  # for example, through `eval`
+            self.partial_reads.code_can_read_any_variable = True
 
-    def _add_imports(
-        self, function: FunctionType, analysis: CodeAnalysis, strings: set[str], context: Context
-    ) -> list[list[str | None]]:
-        """Add what a function imports to the cache key, and return the labels for each import."""
-        # A string such as "jobs.daily:run" may be imported by a library, so treat it as an import.
-        statements = [*analysis.imports, *imports_named_in(strings)]
-        return [self.local_imports.add(function, analysis, each, context) for each in statements]
+        # If a variable changes during a call, the record of assignments tells us whether the
+        # function itself may have changed it, or whether it was other code.
+        writes = findings.writes
+        for name in analysis.assigned:
+            writes.functions_changing[name].add(label)
+            writes.functions_assigning[name].add(label)
+        self.state.incremented_attributes |= analysis.incremented  # ``calls`` in ``x.calls += 1``
+        writes.altered_globals |= _globals_altered_by_assignment(analysis)
 
-    def _drop_lookups_with_unknown_keys(
-        self, function: FunctionType, analysis: CodeAnalysis
-    ) -> CodeAnalysis:
-        """Treat ``rates[country]`` as a use of all of ``rates``, unless ``country`` will be known.
+        # Record what the function changes in place, as in ``memo[key] = 1`` or ``seen.add(key)``.
+        for use in analysis.uses:
+            calls_mutating_method = bool(use.attribute_path) and use.last_name in MUTATING_METHODS
+            if use.access is not Access.WRITE and not calls_mutating_method:
+                continue
 
-        Only the arguments of the cached function itself are known when a key is derived.
-        """
-        is_cached_function = function is self.state.origin.root
-        known_keys = self.state.known_parameters if is_cached_function else ()
-        return analysis._replace(
-            uses=tuple(use.with_known_keys(known_keys) for use in analysis.uses)
-        )
+            # ``self.memo[key] = 1`` changes both ``self`` and ``memo``.
+            for name in (use.name, *use.attribute_path):
+                writes.functions_changing[name].add(label)
+            if use.is_global:
+                writes.altered_globals.update([use.name, *use.attribute_path, use.assigned_part])
 
     def _script_path(self, function: FunctionType) -> str | None:
         """Return the file of a function in the script, since all scripts have one module name."""
@@ -197,49 +204,6 @@ class FunctionAnalyzer:
 
         path = file_of(function.__globals__)
         return portable_path(path, self.state.origin.checkout) if path else None
-
-    def _record_names(self, analysis: CodeAnalysis, names: frozenset[str]) -> None:
-        """Record the names and strings in a function, which decide what else goes into the key.
-
-        For example, a function's attribute is hashed only if some code reads an attribute of that
-        name, and a string may name an input file. ``names`` has all the globals, attributes and
-        strings in the function's code.
-        """
-        findings = self.state.findings
-        findings.names.possible_attributes |= analysis.possible_attribute_names
-        findings.names.possible_attributes.update(_attributes_read_indirectly(names))
-        findings.names.read |= analysis.names_read
-        findings.files.strings |= analysis.strings
-
-        if can_read_any_variable(analysis):  # for example, through `eval`
-            self.partial_reads.code_can_read_any_variable = True
-
-    def _record_assignments(self, label: str, analysis: CodeAnalysis) -> None:
-        """Record which variables and attributes the function called ``label`` assigns.
-
-        If a variable changes during a call, this record tells us whether the function itself may
-        have changed it, or whether it was other code.
-        """
-        writes = self.state.findings.writes
-        for name in analysis.assigned:
-            writes.functions_changing[name].add(label)
-            writes.functions_assigning[name].add(label)
-        self.state.incremented_attributes |= analysis.incremented  # ``calls`` in ``x.calls += 1``
-
-        writes.altered_globals |= _globals_altered_by_assignment(analysis)
-
-    def _record_mutations(self, label: str, analysis: CodeAnalysis) -> None:
-        """Record what a function changes in place, as in ``memo[key] = 1`` or ``seen.add(key)``."""
-        writes = self.state.findings.writes
-        for use in analysis.uses:
-            if not _is_mutation(use):
-                continue
-
-            # ``self.memo[key] = 1`` changes both ``self`` and ``memo``.
-            for name in (use.name, *use.attribute_path):
-                writes.functions_changing[name].add(label)
-            if use.is_global:
-                writes.altered_globals.update([use.name, *use.attribute_path, use.assigned_part])
 
     # --- functions that a library has made ------------------------------------------------------
 
@@ -252,63 +216,37 @@ class FunctionAnalyzer:
         values, such as a decorated function or a loaded model, and we do hash those.
         """
         self.state.labels.modules.add(module_name(function.__globals__))
-        is_argument = self._is_directly_in_argument(context)
+
+        # The search starts with RAISE, and drops that once it goes through a global or a class.
+        was_found_directly = context.if_unhashable is IfUnhashable.RAISE
+        is_argument = self.state.origin.is_argument and was_found_directly
         is_decorator_wrapper = bool(vars(function).get("__wrapped__"))
 
         if is_decorator_wrapper:
-            closure_labels = self._add_wrapper_contents(label, function, analysis, context)
-        elif is_argument:  # ``run(make_scaler(2))``
-            closure_labels = self._add_passed_function(label, function, analysis, context)
-        else:  # ``predict = load_model(name)``
-            closure_labels = self._add_stored_function(label, function, analysis, context)
+            # Add the decorated function, and then the options of its decorator.
+            wrapped = vars(function)["__wrapped__"]
+            self.variables.add_value(f"what {label} wraps", wrapped, context, owner=function)
+
+            # The rest is mostly the library's own data, so skip whatever cannot be hashed.
+            lenient = context.ignoring_unhashable()
+            self.introspection.add_wrapped_annotations(label, function, innermost(wrapped), lenient)
+            closure_labels = self._add_closure_without_state(label, function, analysis, lenient)
+        elif is_argument:
+            # In ``run(make_scaler(2))``, only the defaults and the closure tell which scaler it is.
+            self._add_defaults(label, function, context)
+            closure_labels = self._add_whole_closure_variables(
+                label, function, analysis.uses, context
+            )
+        else:
+            # After ``predict = load_model(name)``, the closure holds the user's model. So report an
+            # unhashable value, unless the function is inside one of a library's own objects.
+            if not context.is_inside_library_object:
+                context = context.reporting_if_unhashable()
+            closure_labels = self._add_closure_without_state(label, function, analysis, context)
 
         # For an argument, hash the code too: a factory may define several functions of one name.
         code_digest = analysis.digest if is_argument else _CODE_NOT_HASHED
         return [code_digest, *closure_labels]
-
-    def _add_passed_function(
-        self, label: str, function: FunctionType, analysis: CodeAnalysis, context: Context
-    ) -> list[str | None]:
-        """Add the values in a library's function that is an argument, and return their labels.
-
-        In ``run(make_scaler(2))``, only the defaults and the closure tell which scaler it is.
-        """
-        self._add_defaults(label, function, context)
-        return self._add_whole_closure_variables(label, function, analysis.uses, context)
-
-    def _add_stored_function(
-        self, label: str, function: FunctionType, analysis: CodeAnalysis, context: Context
-    ) -> list[str | None]:
-        """Add the values in a library's function that a variable holds, and return their labels.
-
-        After ``predict = load_model(name)``, the closure holds the user's model. So an unhashable
-        value is reported, unless we have found the function inside one of a library's own objects.
-        """
-        if not context.is_inside_library_object:
-            context = context.reporting_if_unhashable()
-        return self._add_closure_without_state(label, function, analysis, context)
-
-    def _is_directly_in_argument(self, context: Context) -> bool:
-        """Return whether the current function was passed in an argument of the cached call."""
-        # The search starts with RAISE, and drops that once it goes through a global or a class.
-        was_found_directly = context.if_unhashable is IfUnhashable.RAISE
-        return self.state.origin.is_argument and was_found_directly
-
-    def _add_wrapper_contents(
-        self, label: str, wrapper: FunctionType, analysis: CodeAnalysis, context: Context
-    ) -> list[str | None]:
-        """Add a decorated function and the options of its decorator to the cache key.
-
-        Returns:
-            The labels of the wrapper's closure variables.
-        """
-        wrapped = vars(wrapper)["__wrapped__"]
-        self.variables.add_value(f"what {label} wraps", wrapped, context, owner=wrapper)
-
-        # The rest is mostly the library's own data, so skip whatever cannot be hashed.
-        lenient = context.ignoring_unhashable()
-        self.introspection.add_wrapped_annotations(label, wrapper, innermost(wrapped), lenient)
-        return self._add_closure_without_state(label, wrapper, analysis, lenient)
 
     def _add_closure_without_state(
         self, label: str, function: FunctionType, analysis: CodeAnalysis, context: Context
@@ -355,13 +293,9 @@ class FunctionAnalyzer:
 
             for option in fixed_attributes_of(value, written_parts[name]):
                 symbol = Symbol(SymbolKind.OPTION, f"{name}.{option} of {label}")
-                self._add_option(symbol, owner=value, option=option, context=context)
-
-    def _add_option(self, symbol: Symbol, owner: Any, option: str, context: Context) -> None:
-        """Add one attribute of a decorator's object, such as a limit, to the cache key."""
-        self.state.record_possible_write(option)  # in case the library changes it after all
-        getter = partial(peek_attribute, owner, option, MISSING)
-        self.variables.add(VariableRef(symbol, getter, context, owner=owner, name=option))
+                self.state.record_possible_write(option)  # in case the library changes it after all
+                getter = partial(peek_attribute, value, option, MISSING)
+                self.variables.add(VariableRef(symbol, getter, context, owner=value, name=option))
 
     # --- cached functions -----------------------------------------------------------------------
 
@@ -393,10 +327,16 @@ class FunctionAnalyzer:
         results. ``owner`` is the cached function that has these options, and ``label`` is its name
         in the key.
         """
-        self._record_dependency(context.tracking)
-
-        hash_by_code = _code_of_hash_rules(context.tracking)
+        # Each call has to evaluate the ``depends_on`` option.
         depends_on = context.tracking.depends_on
+        dependencies = self.state.findings.dependencies
+        if depends_on is not None and depends_on not in dependencies:
+            dependencies.append(depends_on)
+
+        # The bytecode of a ``hash_by`` function is enough to hash. Any variables that such a
+        # function reads show in its result, which is part of each key anyway.
+        rules = context.tracking.decorator_hash_rules
+        hash_by_code = [getattr(rule, "__code__", rule) for rule in rules]
         depends_on_code = depends_on.code if depends_on is not None else None
         if hash_by_code or depends_on_code:
             self.variables.add_value(
@@ -405,12 +345,6 @@ class FunctionAnalyzer:
                 context=context.ignoring_unhashable(),
                 owner=owner,
             )
-
-    def _record_dependency(self, options: Tracking) -> None:
-        """Record a decorator's ``depends_on`` option, which each call has to evaluate."""
-        dependencies = self.state.findings.dependencies
-        if options.depends_on is not None and options.depends_on not in dependencies:
-            dependencies.append(options.depends_on)
 
     # --- the values that any function holds -----------------------------------------------------
 
@@ -450,7 +384,11 @@ class FunctionAnalyzer:
 
         ``label`` is the function's name in the key, and ``context`` has the user's options.
         """
-        excluded_names = self._excluded_parameters(function, context)
+        # The ``untracked`` option applies to all functions, and ``ignore`` only to the cached one.
+        excluded_names = context.tracking.untracked
+        if function is self.state.cached_function:
+            excluded_names = excluded_names | self.state.origin.tracking.ignored
+
         default_context = self._context_for_defaults(function, context)
         defaults = self._watch_defaults(function)
         for name in sorted(defaults.keys() - excluded_names):
@@ -463,13 +401,6 @@ class FunctionAnalyzer:
                 is_append_only=name in log_parameters(function),  # a log file is not an input
             )
             self.variables.add(variable)
-
-    def _excluded_parameters(self, function: FunctionType, context: Context) -> frozenset[str]:
-        """Return the names of the parameters that the user wants to keep out of the key."""
-        # The ``untracked`` option applies to all functions, and ``ignore`` only to the cached one.
-        if function is self.state.cached_function:
-            return context.tracking.untracked | self.state.origin.tracking.ignored
-        return context.tracking.untracked
 
     def _context_for_defaults(self, function: FunctionType, context: Context) -> Context:
         """Let an unhashable default value be reported instead of raised, where that is safe."""
@@ -484,29 +415,21 @@ class FunctionAnalyzer:
 
     def _watch_defaults(self, function: FunctionType) -> dict[str, Any]:
         """Return a function's defaults by parameter name, and watch them for replacement."""
-        return self._watch_positional_defaults(function) | self._watch_keyword_defaults(function)
-
-    def _watch_positional_defaults(self, function: FunctionType) -> dict[str, Any]:
-        """Return and watch the defaults of the parameters that can be passed by position."""
         code = function.__code__
-        if not code.co_argcount:
-            return {}
+        defaults: dict[str, Any] = {}
 
-        values = self.state.guards.watch_attribute(function, "__defaults__") or ()
-        names = code.co_varnames[: code.co_argcount]
-        # Only the last parameters have defaults, so pair them up from the end.
-        return dict(zip(reversed(names), reversed(values), strict=False))
+        if code.co_argcount:
+            values = self.state.guards.watch_attribute(function, "__defaults__") or ()
+            names = code.co_varnames[: code.co_argcount]
+            # Only the last parameters have defaults, so pair them up from the end.
+            defaults = dict(zip(reversed(names), reversed(values), strict=False))
 
-    def _watch_keyword_defaults(self, function: FunctionType) -> dict[str, Any]:
-        """Return and watch the defaults of the keyword-only parameters."""
-        if not function.__code__.co_kwonlyargcount:
-            return {}
-
-        defaults = self.state.guards.watch_attribute(function, "__kwdefaults__")
-        if not defaults:
-            return {}
-        self.state.guards.watch_contents(defaults.values())
-        return dict(defaults)
+        if code.co_kwonlyargcount:
+            keyword_defaults = self.state.guards.watch_attribute(function, "__kwdefaults__")
+            if keyword_defaults:
+                self.state.guards.watch_contents(keyword_defaults.values())
+                defaults |= dict(keyword_defaults)
+        return defaults
 
     def _add_attributes_if_read(self, label: str, function: Any, context: Context) -> None:
         """Add the attributes of a function object to the cache key, if some code reads them.
@@ -520,8 +443,8 @@ class FunctionAnalyzer:
         # Include the attributes that the function will only give itself once it runs.
         names = {*attributes, *_attributes_set_by_itself(function)}
         for name in sorted(names - context.tracking.untracked):
-            if _is_metadata(name):
-                continue
+            if is_special(name) and name != "__wrapped__":
+                continue  # it only describes the function, as ``__signature__`` does
             variable = VariableRef(
                 symbol=Symbol(SymbolKind.ATTRIBUTE, f"{name} of {label}"),
                 getter=partial(attributes.get, name, MISSING),
@@ -532,17 +455,6 @@ class FunctionAnalyzer:
             self.state.defer_until_read(name, partial(self.variables.add, variable))
 
 
-def _is_metadata(attribute: str) -> bool:
-    """Return whether an attribute only describes its function, as ``__signature__`` does."""
-    return is_special(attribute) and attribute != "__wrapped__"
-
-
-def _is_mutation(use: Use) -> bool:
-    """Return whether a use changes a value, like ``memo[key] = 1`` or ``seen.add(key)``."""
-    calls_mutating_method = bool(use.attribute_path) and use.last_name in MUTATING_METHODS
-    return use.access is Access.WRITE or calls_mutating_method
-
-
 def _attributes_read_indirectly(names: frozenset[str]) -> list[str]:
     """Return the attributes that code with these names reads, as ``getdoc`` reads ``__doc__``."""
     return [
@@ -550,15 +462,6 @@ def _attributes_read_indirectly(names: frozenset[str]) -> list[str]:
         for attribute, accessor_names in INTROSPECTED.items()
         if any(accessor in names for accessor in accessor_names)
     ]
-
-
-def _code_of_hash_rules(options: Tracking) -> list[Any]:
-    """Return the bytecode of each function in a decorator's ``hash_by`` option.
-
-    The bytecode is enough to hash. Any variables that such a function reads show in its result,
-    which is part of each key anyway.
-    """
-    return [getattr(rule, "__code__", rule) for rule in options.decorator_hash_rules]
 
 
 def _reads_module_name(code: CodeType) -> bool:

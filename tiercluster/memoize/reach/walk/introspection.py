@@ -140,7 +140,12 @@ class Introspection:
         self._add_attribute_if_read(label, definition, "__doc__", context)
         self._add_attribute_if_read(label, definition, "__annotations__", context)
         if type(definition) is FunctionType:
-            self._add_quoted_types_if_read(definition, context)
+            # Add the class in an annotation such as "Order" later, if some code reads annotations.
+            add_quoted_types = partial(self._add_quoted_types_of, definition, context)
+            self._state.defer_until_read("__annotations__", add_quoted_types)
+
+            # A library may read the annotations too; `add_types_of_exposed_functions` decides.
+            self._unexposed_functions[definition] = context
 
     def _add_attribute_if_read(
         self, label: str, definition: Any, name: str, context: Context
@@ -154,14 +159,6 @@ class Introspection:
             name=name,
         )
         self._state.defer_until_read(name, partial(self._variables.add, attribute))
-
-    def _add_quoted_types_if_read(self, function: FunctionType, context: Context) -> None:
-        """Add the class in an annotation such as "Order" later, if some code reads annotations."""
-        add_quoted_types = partial(self._add_quoted_types_of, function, context)
-        self._state.defer_until_read("__annotations__", add_quoted_types)
-
-        # A library may read the annotations too; `add_types_of_exposed_functions` decides.
-        self._unexposed_functions[function] = context
 
     def add_quoted_types_in_body(self, function: FunctionType, context: Context) -> None:
         """Add the quoted types in a function's inner definitions, and in the aliases that it uses.
@@ -222,21 +219,15 @@ class Introspection:
 
         while to_search:
             current = to_search.pop()
-            aliases = self._add_names_and_find_aliases(current, context)
-            for alias in aliases:
+            assigned_aliases = self._add_named_types(current.namespace, current.hints, context)
+            named_values = self._add_named_values(current.namespace, current.hints, context)
+
+            # An alias from ``type Orders = ...`` is either in a hint itself, or is named in quotes.
+            declared_aliases = aliases_in([*current.hints, *named_values])
+            for alias in [*assigned_aliases, *declared_aliases]:
                 if id(alias) not in seen_alias_ids:
                     seen_alias_ids.add(id(alias))
                     to_search.append(_definition_of_alias(alias, current.namespace))
-
-    def _add_names_and_find_aliases(self, annotations: _Hints, context: Context) -> list[Any]:
-        """Add what some annotations name directly, and return the type aliases that they use."""
-        hints, namespace = annotations
-        assigned_aliases = self._add_named_types(namespace, hints, context)  # ``Orders = ...``
-        named_values = self._add_named_values(namespace, hints, context)
-
-        # An alias from ``type Orders = ...`` is either in a hint itself, or is named in quotes.
-        declared_aliases = aliases_in([*hints, *named_values])
-        return [*assigned_aliases, *declared_aliases]
 
     def _add_named_types(
         self, namespace: dict[str, Any], hints: Collection[Any], context: Context
@@ -256,7 +247,9 @@ class Introspection:
                 continue
 
             if issubclass(type(named_type), type):
-                self._watch_without_hashing(namespace, use.name, global_value)
+                # Notice if the global is later given another value. It stays out of the key,
+                # because a worker process may lack it, and must still derive the same key.
+                self._state.guards.expect(partial(namespace.get, use.name), global_value)
                 self._queue_class(named_type, context)
                 # After ``Number = int``, the annotation's text does not say which class it means.
                 if named_type.__name__ != (use.name, *use.attribute_path)[-1]:
@@ -265,14 +258,6 @@ class Introspection:
                 self._references.add_global(namespace, use, context)
                 aliases.append(named_type)
         return aliases
-
-    def _watch_without_hashing(self, namespace: dict[str, Any], name: str, value: Any) -> None:
-        """Notice if the global that leads to a quoted class is later given another value.
-
-        The global stays out of the key, because a worker process may lack it, and must still derive
-        the same key.
-        """
-        self._state.guards.expect(partial(namespace.get, name), value)
 
     def _add_named_values(
         self, namespace: dict[str, Any], hints: Collection[Any], context: Context

@@ -8,7 +8,7 @@ code can get to. The code of such a package is not analyzed, so we know only whi
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -27,7 +27,7 @@ from .state import WalkState
 from .variables import VariableCollector
 
 if TYPE_CHECKING:
-    from tiercluster.memoize.reach.summaries import Binding, Summary
+    from tiercluster.memoize.reach.summaries import Binding
 
 
 class _Mentions(NamedTuple):
@@ -60,17 +60,13 @@ class LargePackages:
         """
         if not self._large_packages or definition is self._state.cached_function:
             return {}  # the cached function itself is always analyzed in full
-        return self._global_holding(definition) or self._globals_of_large_module(definition)
 
-    def _global_holding(self, definition: Any) -> dict[str, Global]:
-        """Return the global that holds a function or class of a large package; empty for others."""
+        # For a function or class, take the global that holds it.
         variable = defining_global(definition)
         if variable and variable.package in self._large_packages:
             return {variable.qualified_name: variable}
-        return {}
 
-    def _globals_of_large_module(self, definition: Any) -> dict[str, Global]:
-        """Return all globals of the current definition, if it is a module of a large package."""
+        # For a module, take all of its globals.
         if self._state.current_package not in self._large_packages:
             return {}
 
@@ -98,14 +94,10 @@ class LargePackages:
                 # Without an analysis of ``tax``, we have to assume that it may change ``RATE``.
                 functions_changing[variable.name].add(mentions.mentioned_by)
 
-                symbol = self._symbol_for(qualified_name, variable, context)
+                symbol = Symbol(SymbolKind.VARIABLE, qualified_name)
+                symbol = self._state.unique_symbol(variable.namespace, symbol, context)
                 further_globals = self._add_global(symbol, qualified_name, variable, context)
                 queue.append(_Mentions(mentioned_by=symbol, variables=further_globals))
-
-    def _symbol_for(self, qualified_name: str, variable: Global, context: Context) -> Symbol:
-        """Return the unique name that a global has in the cache key."""
-        symbol = Symbol(SymbolKind.VARIABLE, qualified_name)
-        return self._state.unique_symbol(variable.namespace, symbol, context)
 
     def _add_global(
         self, symbol: Symbol, qualified_name: str, variable: Global, context: Context
@@ -118,7 +110,9 @@ class LargePackages:
         if symbol in self._findings.summarized_globals:
             return {}  # it is already hashed
 
-        if self._needs_full_analysis(variable):
+        # A global needs the full analysis if it has no value yet, or is in another package.
+        is_pending_lazy_import = pending_import_of(variable.namespace, variable.name) is not None
+        if is_pending_lazy_import or variable.package not in self._large_packages:
             self._references.add_whole_global(variable.namespace, variable.name, context)
             return {}
 
@@ -127,11 +121,6 @@ class LargePackages:
 
         self._findings.summarized_globals.add(symbol)
         return self._add_summary(symbol, variable, context)
-
-    def _needs_full_analysis(self, variable: Global) -> bool:
-        """Return whether a global is outside the large packages, or has no value to summarize."""
-        is_pending_lazy_import = pending_import_of(variable.namespace, variable.name) is not None
-        return is_pending_lazy_import or variable.package not in self._large_packages
 
     def add_sources_and_guards(self) -> None:
         """Add the source files of all large packages, and one check for all their variables."""
@@ -156,28 +145,15 @@ class LargePackages:
         from tiercluster.memoize.reach.summaries import find_imported_globals  # noqa: PLC0415
 
         sources = self._add_source_files(variable.package)
-        summary = self._add_summary_to_key(symbol, variable, sources, context)
 
-        self._record_possible_inputs(summary, variable)
-        for package in summary.imported_user_packages:
-            self._add_source_files(package)
-
-        imported_globals = find_imported_globals(summary, sources, self._findings.guards)
-        return summary.mentioned_globals | imported_globals
-
-    def _add_summary_to_key(
-        self, symbol: Symbol, variable: Global, sources: PackageSources, context: Context
-    ) -> Summary:
-        """Put a global's rough hash into the key, with the other code and files in its value."""
+        # Put the global's rough hash into the key, with the other code and files in its value.
         hash_variable = partial(self._hash_summary, symbol, variable, sources, context)
         hashed = self._variables.hash_and_record(symbol, hash_variable, context)
         self._variables.add_code_and_files_in(symbol, context)
+        summary = hashed.summary
+        assert summary is not None  # `_hash_summary` always provides one
 
-        assert hashed.summary is not None  # `_hash_summary` always provides one
-        return hashed.summary
-
-    def _record_possible_inputs(self, summary: Summary, variable: Global) -> None:
-        """Record the strings, names and modules that show which files and libraries code uses."""
+        # Record the strings, names and modules that show which files and libraries the code uses.
         findings = self._findings
         findings.files.strings |= summary.strings
         findings.labels.modules |= summary.module_names
@@ -186,6 +162,12 @@ class LargePackages:
         # Code that asks for its module's location probably reads files from there.
         if "__file__" in summary.names_read and (file := file_of(variable.namespace)):
             findings.files.module_directories.add(os_path.dirname(file))
+
+        for package in summary.imported_user_packages:
+            self._add_source_files(package)
+
+        imported_globals = find_imported_globals(summary, sources, self._findings.guards)
+        return summary.mentioned_globals | imported_globals
 
     def _hash_summary(
         self, symbol: Symbol, variable: Global, sources: PackageSources, context: Context
@@ -198,43 +180,35 @@ class LargePackages:
         from tiercluster.memoize.reach.summaries import summary_of  # noqa: PLC0415
 
         summary = summary_of(variable)
-        self._watch_for_changes(summary)
 
-        # Other code may hash the same global in full, so the summary needs an id of its own.
-        variable_id = VariableId(id(variable.namespace), variable.name).for_part("summary")
-
-        values_to_hash_in_full = _values_missing_from(summary, sources)
-        if values_to_hash_in_full:
-            return self._hash_with_values(
-                variable_id, symbol, summary, values_to_hash_in_full, context
-            )
-
-        # Usually the summary covers everything, and its hash is the variable's.
-        fingerprint = Fingerprint(summary.digest, summary.digest)
-        return HashedVariable(variable_id, value_id=None, fingerprint=fingerprint, summary=summary)
-
-    def _watch_for_changes(self, summary: Summary) -> None:
-        """Notice if the program later assigns a summarized global, or changes its contents."""
+        # Notice if the program later assigns a summarized global, or changes its contents.
         self._globals_to_watch |= summary.bindings
         if not summary.guards.is_empty:
             self._state.guards.extend(summary.guards)
 
-    def _hash_with_values(
-        self,
-        variable_id: VariableId,
-        symbol: Symbol,
-        summary: Summary,
-        values: Iterable[Any],
-        context: Context,
-    ) -> HashedVariable:
-        """Combine a global's rough hash (``summary``) with the full hashes of some values in it."""
-        # Report an unhashable value. If we skipped a connection, two databases would share results.
-        context = context.reporting_if_unhashable()
-        combined = (summary.digest, *values)
-        hashed = self._variables.hash_value(variable_id, symbol, lambda: combined, context)
+        # Other code may hash the same global in full, so the summary needs an id of its own.
+        variable_id = VariableId(id(variable.namespace), variable.name).for_part("summary")
 
-        # ``hashed`` has the id and immutability of our tuple, which say nothing about the global.
-        return hashed._replace(value_id=None, is_mutable=True, summary=summary)
+        # A summary skips attributes that look like caches. But if the user's other code assigns
+        # such an attribute, then it is really a setting.
+        assigned_settings = [
+            value for name, value in summary.skipped if name in sources.assigned_names
+        ]
+        values_to_hash_in_full = [*summary.values_to_hash_in_full, *assigned_settings]
+
+        if values_to_hash_in_full:
+            # Report an unhashable value. If we skipped a connection, two databases would share
+            # results.
+            context = context.reporting_if_unhashable()
+            combined = (summary.digest, *values_to_hash_in_full)
+            hashed = self._variables.hash_value(variable_id, symbol, lambda: combined, context)
+
+            # The id and immutability of our tuple say nothing about the global.
+            return hashed._replace(value_id=None, is_mutable=True, summary=summary)
+
+        # Usually the summary covers everything, and its hash is the variable's.
+        fingerprint = Fingerprint(summary.digest, summary.digest)
+        return HashedVariable(variable_id, value_id=None, fingerprint=fingerprint, summary=summary)
 
     def _add_source_files(self, package: str) -> PackageSources:
         """Add the hash of a package's source files to the key, unless it is there already."""
@@ -246,11 +220,3 @@ class LargePackages:
                 sources.digest
             )
         return self._sources[package]
-
-
-def _values_missing_from(summary: Summary, sources: PackageSources) -> list[Any]:
-    """Return the values that a global's rough hash leaves out, but that belong in the key."""
-    # A summary skips attributes that look like caches. But if the user's other code assigns such an
-    # attribute, then it is really a setting.
-    assigned_settings = [value for name, value in summary.skipped if name in sources.assigned_names]
-    return [*summary.values_to_hash_in_full, *assigned_settings]

@@ -65,11 +65,20 @@ class LocalImports:
         package = name.partition(".")[0]
         self._watch_module(package)
 
-        module = _module_bound_by(statement, name)
+        module = _module_bound_by(statement, name)  # None if the library is not loaded yet
         self._add_settings_if_imported_by_script(package, module, context)
 
         uses = _uses_of_imported_name(analysis, statement)
-        return self._add_library_inputs(function, name, module, uses, context)
+        labels = []
+        for use in uses:
+            if leads_to_program_input(module, use.attribute_path, self._state.guards):
+                labels.append(self._references.add_module_attribute(module, use, context))
+            else:
+                library = module or ModuleType(name)  # an empty stand-in will do for the warning
+                self._references.report_if_computed_name(
+                    function.__globals__, library, use, context
+                )
+        return labels
 
     def _add_user_import(
         self,
@@ -110,25 +119,6 @@ class LocalImports:
 
         uses = _uses_of_imported_name(analysis, statement)
         return [self._references.add_module_attribute(module, use, context) for use in uses]
-
-    def _add_library_inputs(
-        self, function: FunctionType, name: str, module: Any, uses: list[Use], context: Context
-    ) -> list[str | None]:
-        """Add the inputs that a function reads from a library, and return their labels.
-
-        A library's code is not hashed, so only inputs such as `sys.argv` add anything to the key.
-        ``module`` is None if the library called ``name`` is not loaded yet.
-        """
-        labels = []
-        for use in uses:
-            if leads_to_program_input(module, use.attribute_path, self._state.guards):
-                labels.append(self._references.add_module_attribute(module, use, context))
-            else:
-                library = module or ModuleType(name)  # an empty stand-in will do for the warning
-                self._references.report_if_computed_name(
-                    function.__globals__, library, use, context
-                )
-        return labels
 
     def _is_in_cached_function(
         self, function: FunctionType, analysis: CodeAnalysis, statement: Import

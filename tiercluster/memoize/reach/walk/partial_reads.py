@@ -80,10 +80,9 @@ class PartialReads:
         """
         self._state.current_package = None  # this work counts towards no package's time limit
         self._state.findings.indexed_variables.clear()  # `_hash_read` lists them again
-        self._hash_reads(self._state.known_parameters)
 
-    def _hash_reads(self, known_parameters: frozenset[str]) -> None:
-        """Hash the variable in each deferred read, collecting each variable's lookups only once."""
+        # Hash the variable in each deferred read, collecting each variable's lookups only once.
+        known_parameters = self._state.known_parameters
         lookups_by_symbol: dict[Symbol, IndexedVariable] = {}
         for read in self._reads:
             symbol = self._symbol_of(read.variable)
@@ -100,19 +99,16 @@ class PartialReads:
         # A part such as ``rates[country]`` can only be hashed once the arguments are known.
         depends_on_argument = read.lookup_chain in lookups.argument_chains
         if depends_on_argument:
-            self._record_indexed_variable(symbol, lookups._replace(ref=read.variable))
+            indexed_variables = self._state.findings.indexed_variables
+            earlier = indexed_variables.get(symbol)
+            # If one use only appends to a file and another reads it, the file is an input.
+            if earlier is None or earlier.ref.is_append_only:
+                indexed_variables[symbol] = lookups._replace(ref=read.variable)
 
         has_new_lookups = read.hashed_chains != lookups.lookup_chains
         if has_new_lookups:
             read.hashed_chains = lookups.lookup_chains
             self._variables.add(read.variable, lookups.lookup_chains)
-
-    def _record_indexed_variable(self, symbol: Symbol, variable: IndexedVariable) -> None:
-        indexed_variables = self._state.findings.indexed_variables
-        earlier = indexed_variables.get(symbol)
-        # If one use only appends to a file and another reads it, the file is an input.
-        if earlier is None or earlier.ref.is_append_only:
-            indexed_variables[symbol] = variable
 
     def _collect_lookups(
         self, variable: VariableRef, known_parameters: frozenset[str]
@@ -127,7 +123,14 @@ class PartialReads:
             The variable with the lookups that lead to those parts, such as ``.model`` and
             ``.rates[country]``. They are `WHOLE` if hashing only some parts would be unsafe.
         """
-        lookup_chains = self._predictable_lookups(variable.symbol, known_parameters)
+        # Take the lookups in each use up to the first key that we cannot predict:
+        # ``.rates[country]`` is shortened to ``.rates``, unless ``country`` is a known parameter.
+        if variable.symbol in self._symbols_ignoring_arguments:
+            known_parameters = frozenset()
+        uses = self._uses[variable.symbol]
+        lookup_chains = frozenset(
+            use.with_known_keys(known_parameters).lookup_chain for use in uses
+        )
 
         # A trial run shows whether these parts can stand for the variable. They cannot if the first
         # lookup runs a property, for example.
@@ -138,19 +141,6 @@ class PartialReads:
         # A chain such as ``.rates[country]`` is left for each call to finish with its arguments.
         argument_chains = frozenset(trial.argument_chains)
         return IndexedVariable(variable, lookup_chains, argument_chains)
-
-    def _predictable_lookups(
-        self, symbol: Symbol, known_parameters: frozenset[str]
-    ) -> frozenset[LookupChain]:
-        """Return the lookups in each use of a variable, up to the first key that we cannot predict.
-
-        ``.rates[country]`` is shortened to ``.rates``, unless ``country`` is a known parameter.
-        """
-        if symbol in self._symbols_ignoring_arguments:
-            known_parameters = frozenset()
-
-        uses = self._uses[symbol]
-        return frozenset(use.with_known_keys(known_parameters).lookup_chain for use in uses)
 
     def _may_be_accessed_otherwise(self, variable: VariableRef) -> bool:
         """Return whether code may change a variable, or read it other than by visible lookups."""

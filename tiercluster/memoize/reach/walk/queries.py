@@ -57,30 +57,26 @@ class QueryStrings:
             names: The globals, attributes and strings that occur in its code.
             context: The rules for hashing the globals.
         """
-        strings = _strings_in_code_and_globals(function, names)
+        strings = set(analyze(function.__code__).strings)
+        for name in names:
+            strings.update(strings_in(read_global(function.__globals__, name)))
         symbol = self._state.current_symbol
         self._strings_by_function.append(_FunctionStrings(symbol, function, strings, context))
 
+        # Names such as "duckdb" show what kinds of queries the function may run.
         identifiers = {*names, *library_identifiers(function)}
-        self._record_identifiers(function, identifiers)
-        self._record_stored_tables(function, strings, identifiers, context)
-        return strings
-
-    def _record_identifiers(self, function: FunctionType, identifiers: set[str]) -> None:
-        """Record names such as "duckdb", which show what kinds of queries a function may run."""
-        names = self._state.findings.names
-        names.identifiers |= identifiers
+        recorded_names = self._state.findings.names
+        recorded_names.identifiers |= identifiers
         if may_run_queries(identifiers):
-            names.query_runners.append(QueryRunner(function.__globals__, identifiers))
+            recorded_names.query_runners.append(QueryRunner(function.__globals__, identifiers))
 
-    def _record_stored_tables(
-        self, function: FunctionType, strings: set[str], identifiers: set[str], context: Context
-    ) -> None:
-        """Record the queried tables that live inside DuckDB, where they cannot be hashed."""
+        # Record the queried tables that live inside DuckDB, where they cannot be hashed.
         for table in sorted(duckdb_tables_read_by(strings, identifiers)):
             is_python_variable = table in _local_names(function) or table in function.__globals__
             if not is_python_variable:
                 self._state.add_hidden_input(messages.duckdb_table(table), context)
+
+        return strings
 
     def add_named_globals(self) -> None:
         """Add the globals that the code's queries name to the cache key.
@@ -91,24 +87,12 @@ class QueryStrings:
         """
         for collected in self._strings_by_function:
             self._state.current_symbol = collected.symbol
-            self._add_globals_named_by(collected)
-
-    def _add_globals_named_by(self, collected: _FunctionStrings) -> None:
-        """Add the globals that one function's strings name, unless they are added already."""
-        function = collected.function
-        identifiers = self._state.findings.names.identifiers  # these show the query languages
-        for use in globals_named_in(collected.strings, identifiers):
-            if use not in collected.added_uses and _is_visible_global(use.name, function):
-                collected.added_uses.add(use)
-                self._references.add_global(function.__globals__, use, collected.context)
-
-
-def _strings_in_code_and_globals(function: FunctionType, names: AbstractSet[str]) -> set[str]:
-    """Return the strings in a function's code, and in its globals that have one of these names."""
-    strings = set(analyze(function.__code__).strings)
-    for name in names:
-        strings.update(strings_in(read_global(function.__globals__, name)))
-    return strings
+            function = collected.function
+            identifiers = self._state.findings.names.identifiers  # these show the query languages
+            for use in globals_named_in(collected.strings, identifiers):
+                if use not in collected.added_uses and _is_visible_global(use.name, function):
+                    collected.added_uses.add(use)
+                    self._references.add_global(function.__globals__, use, collected.context)
 
 
 def _is_visible_global(name: str, function: FunctionType) -> bool:

@@ -27,13 +27,12 @@ from tiercluster.memoize.code.origins import (
 )
 from tiercluster.memoize.code.variable_uses import Access, Use
 from tiercluster.memoize.hashing.secrets import is_secret
-from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.reach import messages
 from tiercluster.memoize.reach.findings import VariableId, VariableRef
 from tiercluster.memoize.reach.imports import globals_named_by_script, source_files
 from tiercluster.memoize.reach.lookups import find_plain_lookup
 from tiercluster.memoize.reach.trackers import bookkeeping_attributes, methods_called_by
-from tiercluster.memoize.reach.tracking import Context, Tracking
+from tiercluster.memoize.reach.tracking import Context
 from tiercluster.memoize.reach.uses import (
     input_attributes_of,
     is_computed_import,
@@ -93,7 +92,13 @@ class ReferenceResolver:
         Returns:
             The variable's name in the key, or None if this use adds nothing.
         """
-        self._record_module_access(namespace, use.name)
+        if is_script(namespace):
+            self.script_namespaces.add(id(namespace))
+
+        # Code that asks for its module's location probably reads files from there.
+        if use.name in ("__file__", "__package__") and (file := file_of(namespace)):
+            self._findings.files.module_directories.add(os_path.dirname(file))
+
         if use.name in _MODULE_METADATA:  # such as ``__name__``
             return None
 
@@ -103,38 +108,19 @@ class ReferenceResolver:
 
         pending = pending_import_of(namespace, use.name)
         if pending:
-            self._watch_for_lazy_import(namespace, use.name, getter)
-            return self._add_unimported_global(namespace, use, pending, context)
-        return self._add_global_value(namespace, use, getter, context)
+            # The global awaits a ``lazy import``. Notice once that has happened.
+            self._guards.expect(getter, getter())
+            self._findings.imports.lazy_globals.add(VariableId(id(namespace), use.name))
+            label = self._add_lazy_import(pending, context)
 
-    def _watch_for_lazy_import(
-        self, namespace: dict[str, Any], name: str, getter: Callable[[], Any]
-    ) -> None:
-        """Record that a global awaits a ``lazy import``, and notice once that has happened."""
-        self._guards.expect(getter, getter())
-        self._findings.imports.lazy_globals.add(VariableId(id(namespace), name))
+            # After ``lazy import numpy``, we hash an empty module that is named "numpy". A library
+            # is hashed only by its name, so the key is the same as after the real import. A hit
+            # then does not have to import the library.
+            stand_in = _stand_in_for_library(pending.target)
+            if stand_in is None:
+                return label  # it is not a top-level library
+            getter = _getter_for_global({use.name: stand_in}, use.name)
 
-    def _add_unimported_global(
-        self, namespace: dict[str, Any], use: Use, pending: PendingImport, context: Context
-    ) -> str | None:
-        """Add a global whose ``lazy import`` has not happened yet, and return its label.
-
-        After ``lazy import numpy``, we hash an empty module that is named "numpy". A library is
-        hashed only by its name, so the key is the same as after the real import. A hit then does
-        not have to import the library.
-        """
-        label = self._add_lazy_import(pending, context)
-        stand_in = _stand_in_for_library(pending.target)
-        if stand_in is None:
-            return label  # it is not a top-level library
-
-        get_stand_in = _getter_for_global({use.name: stand_in}, use.name)
-        return self._add_global_value(namespace, use, get_stand_in, context)
-
-    def _add_global_value(
-        self, namespace: dict[str, Any], use: Use, getter: Callable[[], Any], context: Context
-    ) -> str | None:
-        """Add the global whose value ``getter`` returns, and return its label if it exists."""
         self.report_if_computed_name(namespace, getter(), use, context)  # such as `eval`
 
         if use.name not in namespace and not self._is_assigned_by_code(use.name):
@@ -203,14 +189,6 @@ class ReferenceResolver:
         self._findings.imports.modules.add(module)
         self._findings.imports.importers.add(self._state.current_symbol)
 
-    def _record_module_access(self, namespace: dict[str, Any], name: str) -> None:
-        if is_script(namespace):
-            self.script_namespaces.add(id(namespace))
-
-        # Code that asks for its module's location probably reads files from there.
-        if name in ("__file__", "__package__") and (file := file_of(namespace)):
-            self._findings.files.module_directories.add(os_path.dirname(file))
-
     def add_module_attribute(self, module: ModuleType, use: Use, context: Context) -> str | None:
         """Add the global of another module that a use such as ``config.RATE`` refers to.
 
@@ -218,45 +196,28 @@ class ReferenceResolver:
             The global's label in the key, or None if the use adds nothing.
         """
         uses_whole_module = not use.attribute_path or use.attribute_path[0] == "__dict__"
-        if uses_whole_module:
-            return self._add_whole_module(module, use.name, context)
+        if uses_whole_module:  # as in ``setup(config)``
+            symbol = Symbol(SymbolKind.OTHER, f"import of {module_name(globals_in(module))}")
+            variable = VariableRef(symbol, lambda: module, context, owner=module, name=use.name)
+            return self._variables.add(variable)
 
+        # If the module's ``__getattr__`` computes the attribute, add that function to the key.
         namespace = globals_in(module)
-        self._add_getattr_if_needed(module, use.attribute_path[0], context)
+        attribute = use.attribute_path[0]
+        if attribute not in namespace and "__getattr__" in namespace:
+            self.add_whole_global(namespace, "__getattr__", context)
+            if is_user_code(module):
+                # Reading the attribute may import it, as an import statement would.
+                self._record_import(f"{module_name(namespace)}.{attribute}")
 
-        if not self._is_analyzed(module):
+        is_analyzed = is_user_code(module) and not self._state.is_in_large_package(module)
+        if not is_analyzed:
             # The module's own code may read any part of the variable. So hash the whole variable,
             # even if this use reads only ``config.RATES["EU"]``.
             use = use._replace(lookup_chain=())
 
         # Treat ``config.RATE`` as a use of the global ``RATE`` inside that module.
         return self.add_global(namespace, use.inside_module(), context)
-
-    def _add_whole_module(self, module: ModuleType, variable_name: str, context: Context) -> str:
-        """Add a module that is used as a value, as in ``setup(config)``, and return its label."""
-        symbol = Symbol(SymbolKind.OTHER, f"import of {module_name(globals_in(module))}")
-        variable = VariableRef(symbol, lambda: module, context, owner=module, name=variable_name)
-        return self._variables.add(variable)
-
-    def _is_analyzed(self, module: ModuleType) -> bool:
-        """Return whether we analyze a module's code. We skip libraries and large packages."""
-        return is_user_code(module) and not self._state.is_in_large_package(module)
-
-    def _add_getattr_if_needed(self, module: ModuleType, attribute: str, context: Context) -> None:
-        """If a module's ``__getattr__`` computes an attribute, add that function to the key."""
-        namespace = globals_in(module)
-        if attribute in namespace or "__getattr__" not in namespace:
-            return
-
-        self.add_whole_global(namespace, "__getattr__", context)
-        if is_user_code(module):
-            self._record_lazy_attribute(namespace, attribute)
-
-    def _record_lazy_attribute(self, namespace: dict[str, Any], attribute: str) -> None:
-        """Record that reading an attribute may import it, as an import statement would."""
-        imports = self._findings.imports
-        imports.modules.add(f"{module_name(namespace)}.{attribute}")
-        imports.importers.add(self._state.current_symbol)
 
     def report_if_computed_name(
         self, namespace: Mapping[str, Any], value: Any, use: Use, context: Context
@@ -274,23 +235,14 @@ class ReferenceResolver:
             self._state.add_hidden_input(hidden_input, context)
         elif is_computed_import(value, use):
             hidden_input = messages.computed_lookup(module_name(namespace), expression)
-            self._record_computed_import(hidden_input, context)
-
-    def _record_computed_import(self, hidden_input: HiddenInput, context: Context) -> None:
-        """Record an import by a computed name, whose module only a run of the code can show."""
-        computed_imports = self._findings.unhashed.computed_imports
-        is_first = not computed_imports
-        computed_imports.append(hidden_input)
-        if is_first:
-            self._add_settings_from_script(context)
-
-    def _add_settings_from_script(self, context: Context) -> None:
-        """Add all settings that the script may have assigned, as in ``config.RATE = 2``.
-
-        A module that is imported by a computed name might read any of them.
-        """
-        for namespace, name in globals_named_by_script():
-            self.add_whole_global(namespace, name, context)
+            computed_imports = self._findings.unhashed.computed_imports
+            is_first = not computed_imports
+            computed_imports.append(hidden_input)
+            if is_first:
+                # Only a run shows which module this is. It might read any setting that the script
+                # has assigned, as in ``config.RATE = 2``.
+                for module_globals, name in globals_named_by_script():
+                    self.add_whole_global(module_globals, name, context)
 
     # --- any variable ---------------------------------------------------------------------------
 
@@ -301,7 +253,11 @@ class ReferenceResolver:
             The variable's label in the key, or None if the use only writes to the variable.
         """
         value = variable.getter()
-        if self._is_module_attribute_to_follow(value, use):  # such as ``config.RATE``
+
+        # Follow a use such as ``config.RATE`` or ``sys.argv`` into the module.
+        is_user_module = issubclass(type(value), ModuleType) and is_user_code(value)
+        reads_user_module = is_user_module and bool(use.attribute_path)
+        if reads_user_module or leads_to_program_input(value, use.attribute_path, self._guards):
             # Hash only the attribute, and check later that the variable still holds this module.
             self._guards.expect(variable.getter, value)
             return self.add_module_attribute(value, use, variable.context)
@@ -312,53 +268,36 @@ class ReferenceResolver:
             self._partial_reads.record_mutation(value)
             return None  # as in ``calls.append(x)``, which cannot affect the result
 
-        counters = _counters_to_leave_out(value, use, variable.context.tracking)
-        if counters:
-            return self._add_tracker(variable, value, use, counters)
-        return self._add_read(variable, value, use)
+        # Leave out the attributes that a call such as ``tracker.add(cost)`` only updates. But if
+        # ``hash_by`` may apply to the value, or to something inside it, the user's rule decides.
+        options = variable.context.tracking
+        may_have_hash_rule = bool(options.decorator_hash_rules) or issubclass(
+            type(value), tuple(options.hash_by)
+        )
+        if not may_have_hash_rule:
+            counters = bookkeeping_attributes(value, use)
+            if counters:
+                return self._add_tracker(variable, value, use, counters)
 
-    def _is_module_attribute_to_follow(self, value: Any, use: Use) -> bool:
-        """Return whether a use reads a variable of the user's module, or one like `sys.argv`."""
-        is_user_module = issubclass(type(value), ModuleType) and is_user_code(value)
-        if is_user_module and use.attribute_path:
-            return True
-        return leads_to_program_input(value, use.attribute_path, self._guards)
-
-    def _add_read(self, variable: VariableRef, value: Any, use: Use) -> str:
-        """Add a variable that the code reads to the cache key, and return its label there."""
-        self._add_library_settings(variable, value, use)
+        # If the value is a library, a progress bar or a pool, add its few attributes that matter,
+        # such as ``openai.base_url``.
+        self.add_service_settings(value, variable.context)
+        self._add_input_attributes(variable, value, use)
 
         if use.access is Access.APPEND_TO_FILE:
             # The variable names a file that the code only appends to, so the file is not an input.
             variable = variable._replace(is_append_only=True)
         elif use.joined_segments:  # as in ``DATA_DIR / "sales.csv"``
-            self._add_joined_path(value, use)
+            directory = static_attribute(value, use.attribute_path)
+            if issubclass(type(directory), Path):
+                self._findings.files.paths.add(os_path.join(directory, *use.joined_segments))
 
-        return self._add_whole_or_defer(variable, value, use)
-
-    def _add_library_settings(self, variable: VariableRef, value: Any, use: Use) -> None:
-        """If a value is a library, a progress bar or a pool, add its few attributes that matter.
-
-        An example is ``openai.base_url``.
-        """
-        self.add_service_settings(value, variable.context)
-        self._add_input_attributes(variable, value, use)
-
-    def _add_whole_or_defer(self, variable: VariableRef, value: Any, use: Use) -> str:
-        """Add a variable to the key, and return its label.
-
-        For ``config.rate``, hashing waits until it is known what else the code reads of ``config``.
-        """
+        # For ``config.rate``, hashing waits until it is known what else the code reads of
+        # ``config``.
         self._partial_reads.record_use(variable.symbol, use)
         if _reads_only_a_part(value, use):
             return self._partial_reads.defer(variable, use.lookup_chain)
         return self._variables.add(variable)
-
-    def _add_joined_path(self, value: Any, use: Use) -> None:
-        """Add the file that an expression such as ``DATA_DIR / "sales.csv"`` names to the key."""
-        directory = static_attribute(value, use.attribute_path)
-        if issubclass(type(directory), Path):
-            self._findings.files.paths.add(os_path.join(directory, *use.joined_segments))
 
     def _add_input_attributes(self, variable: VariableRef, value: Any, use: Use) -> None:
         """Add the attributes of a progress bar or a pool that can affect a result.
@@ -399,7 +338,15 @@ class ReferenceResolver:
 
         attributes_and_methods = {*attributes(tracker), *methods_called_by(use)}
         for name in sorted(attributes_and_methods.difference(counters)):
-            self._add_tracker_member(variable, tracker, name)
+            self._state.record_possible_write(name)  # in case the method changes it after all
+            member = VariableRef(
+                symbol=Symbol(SymbolKind.ATTRIBUTE, f"{name} of the {variable.symbol}"),
+                getter=partial(static_attribute, tracker, (name,)),
+                context=variable.context,
+                owner=tracker,
+                name=name,
+            )
+            self._variables.add(member)
 
         tracker_class = variable._replace(
             symbol=Symbol(SymbolKind.OTHER, f"class of the {variable.symbol}"),
@@ -407,18 +354,6 @@ class ReferenceResolver:
             owner=tracker,
         )
         return self._variables.add(tracker_class)
-
-    def _add_tracker_member(self, variable: VariableRef, tracker: Any, name: str) -> None:
-        """Add one attribute or method of the object in ``variable``, like a variable of its own."""
-        self._state.record_possible_write(name)  # in case the method changes it after all
-        member = VariableRef(
-            symbol=Symbol(SymbolKind.ATTRIBUTE, f"{name} of the {variable.symbol}"),
-            getter=partial(static_attribute, tracker, (name,)),
-            context=variable.context,
-            owner=tracker,
-            name=name,
-        )
-        self._variables.add(member)
 
     # --- the settings of libraries --------------------------------------------------------------
 
@@ -449,29 +384,19 @@ class ReferenceResolver:
             return
 
         is_code_or_module = callable(value) or bool(globals_in(value))
-        if value is not None and not is_code_or_module:
-            self._add_assigned_setting(namespace, name, context)
+        if value is None or is_code_or_module:
+            return
 
-    def _add_assigned_setting(self, namespace: dict[str, Any], name: str, context: Context) -> None:
-        """Add a library's setting that has a value to the cache key.
-
-        If the user's code mentions the setting, it must be in the key, even if it is unhashable and
-        so prevents caching.
-        """
-        is_mentioned_by_user = name in self._findings.names.possible_attributes
-        if is_mentioned_by_user:
+        # If the user's code mentions the setting, it must be in the key, even if it is unhashable
+        # and so prevents caching.
+        if name in self._findings.names.possible_attributes:
             self.add_whole_global(namespace, name, context)
-        else:
-            self._add_global_if_hashable(namespace, name, context)
+            return
 
-    def _add_global_if_hashable(
-        self, namespace: dict[str, Any], name: str, context: Context
-    ) -> None:
-        """Add a global to the cache key, but do not let an unhashable value prevent caching."""
+        # Otherwise, add it only if it is hashable.
         qualified_name = _qualified_name(namespace, name)
         if context.tracking.is_variable_untracked(qualified_name):
             return
-
         variable = VariableRef(
             symbol=Symbol(SymbolKind.GLOBAL, qualified_name),
             getter=partial(namespace.get, name, MISSING),
@@ -518,18 +443,6 @@ def _secret_variable_behind(namespace: dict[str, Any], name: str, value: Any) ->
     library = module_name(namespace).partition(".")[0]
     variable_name = f"{library}_{name}".upper()
     return variable_name if value == os.environ.get(variable_name) else None
-
-
-def _counters_to_leave_out(value: Any, use: Use, options: Tracking) -> set[str]:
-    """Return the attributes that a call such as ``tracker.add(cost)`` only updates."""
-    if _may_have_hash_rule(value, options):
-        return set()  # the user's rule decides what is hashed
-    return bookkeeping_attributes(value, use)
-
-
-def _may_have_hash_rule(value: Any, options: Tracking) -> bool:
-    """Return whether the ``hash_by`` option may apply to a value, or to something inside it."""
-    return bool(options.decorator_hash_rules) or issubclass(type(value), tuple(options.hash_by))
 
 
 def _reads_only_a_part(value: Any, use: Use) -> bool:

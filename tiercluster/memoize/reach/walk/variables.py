@@ -130,21 +130,14 @@ class VariableCollector:
         """
         symbol = self._state.unique_symbol(variable.owner, variable.symbol, variable.context)
 
-        self._hash_once(symbol, variable, lookup_chains)
+        # Hash these parts, unless they or the whole variable are already in the key.
+        if self._hashed_chains.get(symbol) not in (lookup_chains, WHOLE):
+            self._hashed_chains[symbol] = lookup_chains
+            hash_variable = partial(self._hash_parts, symbol, variable, lookup_chains)
+            self.hash_and_record(symbol, hash_variable, variable.context)
+
         self.add_code_and_files_in(symbol, variable.context, is_append_only=variable.is_append_only)
         return self._state.labels.text_to_hash(symbol)
-
-    def _hash_once(
-        self, symbol: Symbol, variable: VariableRef, lookup_chains: frozenset[LookupChain]
-    ) -> None:
-        """Hash some parts of a variable, unless those parts or all of it are already in the key."""
-        hashed_chains = self._hashed_chains.get(symbol)
-        if hashed_chains in (lookup_chains, WHOLE):
-            return
-
-        self._hashed_chains[symbol] = lookup_chains
-        hash_variable = partial(self._hash_parts, symbol, variable, lookup_chains)
-        self.hash_and_record(symbol, hash_variable, variable.context)
 
     def add_value(self, label: str, value: Any, context: Context, *, owner: object) -> str:
         """Like `add`, for a value that is not stored in any variable, such as a class's bases."""
@@ -158,7 +151,12 @@ class VariableCollector:
 
         ``symbol`` is the variable's name in that key.
         """
-        variable = self._hash_and_locate_guards(symbol, hash_variable)
+        # Record which guards the hashing adds, so that they can be run on their own.
+        start = self._findings.guards.position()
+        variable = hash_variable()
+        end = self._findings.guards.position()
+        self._findings.guard_ranges[symbol] = GuardRange(start, end)
+
         if context.is_inside_library_object:
             variable = variable._replace(is_library_state=True)
 
@@ -168,19 +166,6 @@ class VariableCollector:
         self._findings.variables[symbol] = variable
         self._findings.digests_by_symbol[symbol] = variable.fingerprint.digest
         self._findings.has_tensors |= variable.has_tensors
-        return variable
-
-    def _hash_and_locate_guards(
-        self, symbol: Symbol, hash_variable: Callable[[], HashedVariable]
-    ) -> HashedVariable:
-        """Hash a variable, and record which guards that adds, so that they can be run on their own.
-
-        A guard is a quick check for a later change.
-        """
-        start = self._findings.guards.position()
-        variable = hash_variable()
-        end = self._findings.guards.position()
-        self._findings.guard_ranges[symbol] = GuardRange(start, end)
         return variable
 
     def add_code_and_files_in(
@@ -199,19 +184,14 @@ class VariableCollector:
 
         for definition_symbol, definition in sorted(variable.definitions.items()):
             self._state.queue.append(QueuedDefinition(definition_symbol, definition, context))
-            self._allow_for_recursion(symbol, definition)
 
-    def _allow_for_recursion(self, variable_symbol: Symbol, definition: Any) -> None:
-        """Stop relying on a call's arguments if a variable leads back to the cached function.
-
-        For ``rates[country]``, we normally hash only the item that the argument ``country``
-        selects. But a function that calls itself may pass any other country, so all of ``rates`` is
-        needed.
-        """
-        is_cached_function = definition is self._state.origin.root
-        is_start_of_search = variable_symbol == ROOT_LABEL  # it is always found there once
-        if is_cached_function and not is_start_of_search:
-            self._state.known_parameters = frozenset()
+            # For ``rates[country]``, we normally hash only the item that the argument ``country``
+            # selects. But a function that calls itself may pass any other country, so all of
+            # ``rates`` is needed.
+            is_cached_function = definition is self._state.origin.root
+            is_start_of_search = symbol == ROOT_LABEL  # it is always found there once
+            if is_cached_function and not is_start_of_search:
+                self._state.known_parameters = frozenset()
 
     def release_objects(self) -> None:
         """Drop the references to the user's objects, which a reference cycle would keep alive."""
@@ -229,7 +209,11 @@ class VariableCollector:
         if lookup_chains == WHOLE:
             return self.hash_value(variable.id, symbol, variable.getter, variable.context)
 
-        parts = self._select_parts(variable, lookup_chains)
+        # Look up parts such as ``rates[country]``, with the ``country`` of the current call.
+        item_of_call = self._state.origin.single_item
+        arguments = item_of_call.arguments if item_of_call else None
+        parts = variable.select(lookup_chains, arguments)
+
         hashed_parts = self.hash_value(
             variable_id=variable.id.for_part(parts.identity),
             symbol=symbol,
@@ -241,14 +225,6 @@ class VariableCollector:
         # After a run, this id shows whether the function has assigned the variable.
         whole_value_id = id(variable.getter())
         return hashed_parts._replace(value_id=whole_value_id, is_mutable=True)
-
-    def _select_parts(
-        self, variable: VariableRef, lookup_chains: frozenset[LookupChain]
-    ) -> Selection:
-        """Look up parts such as ``rates[country]``, with the ``country`` of the current call."""
-        item_of_call = self._state.origin.single_item
-        arguments = item_of_call.arguments if item_of_call else None
-        return variable.select(lookup_chains, arguments)
 
     def hash_value(
         self,
@@ -270,15 +246,42 @@ class VariableCollector:
         Raises:
             UnhashableVariable: The value cannot be hashed, and the context does not allow that.
         """
-        options = self._options_for(context)
+        origin = self._state.origin
+        options = HashOptions(
+            labels=self._state.labels,
+            hash_by=context.tracking.hash_by,
+            checkout=origin.checkout,
+            is_strict=context.if_unhashable is IfUnhashable.RAISE,
+            large_packages=origin.large_packages,
+            scope=Scope(origin.tracking.function_name, context.tracking.untracked),
+        )
         hasher = _ObjectCollectingHasher(options)
         value = selection.value_to_hash() if selection else getter()
         fingerprint = _fingerprint_of(value, hasher, name=variable_id.name, symbol=symbol)
-        self._charge_work(hasher)
+
+        # Count the effort towards the limit for the current package. The user's data has to be
+        # hashed once in any case, so only repeated work counts: the objects that were already
+        # hashed as part of an earlier variable.
+        repeated_objects = self._hashed_objects.keys() & hasher.visited.keys()
+        self._state.budget.spend(
+            self._state.current_package,
+            work=WORK_OF_VARIABLE + len(repeated_objects),
+            definitions=len(hasher.definitions),
+        )
+        self._hashed_objects |= hasher.visited
 
         hashed = HashedValue(value, fingerprint.digest, getter, selection, hasher)
         add_guards(self._findings.guards, hashed, options)
-        self._record_contents(variable_id.name, symbol, hashed)
+
+        # Record the strings, objects, secrets and API clients in the variable, for later calls. The
+        # strings may name input files.
+        strings = _strings_in_hashed_parts(variable_id.name, hashed)
+        self._findings.files.variable_strings.update(strings)
+        self._findings.files.strings.update(string.text for string in strings)
+        self._findings.files.getters.append(_getter_of_hashed_parts(hashed))
+        self._record_how_to_read(symbol, hashed)
+        self._findings.secrets |= hasher.secrets
+        self._findings.has_client |= hasher.has_client
 
         omissions = self._omissions_that_matter(variable_id, hasher, context)  # unhashable parts
         has_mutable_contents = hasher.needs_rehashing or not hasher.guards.is_empty
@@ -293,45 +296,6 @@ class VariableCollector:
             snapshots={} if selection else take_snapshots(value),
             omissions=omissions,
         )
-
-    def _record_contents(self, name: str, symbol: Symbol, hashed: HashedValue) -> None:
-        """Record the strings, objects, secrets and API clients in a variable, for later calls."""
-        self._record_strings(name, hashed)
-        self._findings.files.getters.append(_getter_of_hashed_parts(hashed))
-        self._record_how_to_read(symbol, hashed)
-        self._findings.secrets |= hashed.hasher.secrets
-        self._findings.has_client |= hashed.hasher.has_client
-
-    def _options_for(self, context: Context) -> HashOptions:
-        origin = self._state.origin
-        return HashOptions(
-            labels=self._state.labels,
-            hash_by=context.tracking.hash_by,
-            checkout=origin.checkout,
-            is_strict=context.if_unhashable is IfUnhashable.RAISE,
-            large_packages=origin.large_packages,
-            scope=Scope(origin.tracking.function_name, context.tracking.untracked),
-        )
-
-    def _charge_work(self, hasher: _ObjectCollectingHasher) -> None:
-        """Count the effort of hashing one variable towards the limit for the current package.
-
-        The user's data has to be hashed once in any case, so only repeated work counts: the objects
-        that were already hashed as part of an earlier variable.
-        """
-        repeated_objects = self._hashed_objects.keys() & hasher.visited.keys()
-        self._state.budget.spend(
-            self._state.current_package,
-            work=WORK_OF_VARIABLE + len(repeated_objects),
-            definitions=len(hasher.definitions),
-        )
-        self._hashed_objects |= hasher.visited
-
-    def _record_strings(self, name: str, hashed: HashedValue) -> None:
-        """Record the strings in the variable called ``name``, because they may name input files."""
-        strings = _strings_in_hashed_parts(name, hashed)
-        self._findings.files.variable_strings.update(strings)
-        self._findings.files.strings.update(string.text for string in strings)
 
     def _record_how_to_read(self, symbol: Symbol, hashed: HashedValue) -> None:
         """Record how later calls can get the objects in a variable.

@@ -10,7 +10,7 @@ from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import globals_in, innermost
 from tiercluster.memoize.hashing.fingerprints import LRU_CACHE_WRAPPER
 from tiercluster.memoize.inputs import memo_values
-from tiercluster.memoize.reach.findings import ArgumentLookup, Extension, Findings, VariableId
+from tiercluster.memoize.reach.findings import Extension, Findings, VariableId
 from tiercluster.memoize.reach.guards import GuardPosition, GuardRange
 from tiercluster.memoize.reach.packages import user_package_of
 from tiercluster.memoize.reach.tracking import Context, IfUnhashable, Tracked, Tracking
@@ -85,18 +85,6 @@ class Walk:
                 have that package hashed by its source files.
             UnhashableVariable: A closure variable cannot be hashed.
         """
-        self._inherit_from_origin()
-
-        single_item = self._findings.origin.single_item  # such as ``documents[3]``
-        if single_item:
-            self._hash_single_item(single_item)
-        else:
-            self._walk_from_root()
-
-        self._variables.release_objects()  # so that we do not keep the user's values in memory
-
-    def _inherit_from_origin(self) -> None:
-        """Start the findings with what the earlier walks for the same cache key have learned."""
         findings = self._findings
         origin = findings.origin
 
@@ -108,30 +96,27 @@ class Walk:
         if origin.earlier_findings:
             findings.summarized_globals.update(origin.earlier_findings.summarized_globals)
 
-    def _hash_single_item(self, lookup: ArgumentLookup) -> None:
-        """Hash the result of a lookup such as ``documents[number]``, but not the code in it."""
-        function_writes = lookup.function_reach.writes
-        self._findings.writes.functions_changing = function_writes.functions_changing
-        self._findings.writes.functions_assigning = function_writes.functions_assigning
-        self._variables.add(lookup.variable.ref, lookup.variable.lookup_chains)
-
-    def _walk_from_root(self) -> None:
-        """Hash the function at which the walk starts, and everything that it refers to."""
-        self._queue_root()
-        self._process_queue()
-
-        extension = self._findings.origin.extension  # further code that only some calls need
-        if extension is None:
-            self._large_packages.add_sources_and_guards()
+        lookup = origin.single_item
+        if lookup:
+            # Hash the result of a lookup such as ``documents[number]``, but not the code in it.
+            function_writes = lookup.function_reach.writes
+            findings.writes.functions_changing = function_writes.functions_changing
+            findings.writes.functions_assigning = function_writes.functions_assigning
+            self._variables.add(lookup.variable.ref, lookup.variable.lookup_chains)
         else:
-            self._finish_with_extension(extension)
+            # Hashing the first function and its decorator's options queues their code.
+            context = Context(IfUnhashable.RAISE, origin.tracking)
+            self._variables.add_value(ROOT_LABEL, origin.root, context, owner=None)
+            self._functions.add_code_in_options(label="the decorator", context=context, owner=None)
+            self._process_queue()
 
-    def _queue_root(self) -> None:
-        """Hash the first function and its decorator's options, which queues their code."""
-        origin = self._findings.origin
-        context = Context(IfUnhashable.RAISE, origin.tracking)
-        self._variables.add_value(ROOT_LABEL, origin.root, context, owner=None)
-        self._functions.add_code_in_options(label="the decorator", context=context, owner=None)
+            extension = origin.extension  # further code that only some calls need
+            if extension is None:
+                self._large_packages.add_sources_and_guards()
+            else:
+                self._finish_with_extension(extension)
+
+        self._variables.release_objects()  # so that we do not keep the user's values in memory
 
     def _finish_with_extension(self, extension: Extension) -> None:
         """Add further code to the key, which only some calls of the function need.
@@ -140,27 +125,15 @@ class Walk:
         calls that need the same class reuse this result, as long as its ``extension_guards`` pass.
         """
         findings = self._findings
-        first_guard = self._first_guard_needed_by(extension)
 
-        self._add_extension(extension)
-        self._large_packages.add_sources_and_guards()
+        # The guards added so far cover the function's own code and variables. Each call already
+        # checks those, with the guards of the function's ordinary walk. So they can be left out,
+        # provided that both walks have found the same hashes.
+        if findings.digests_by_symbol == extension.base_digests:
+            first_guard = findings.guards.position()  # the next guard that will be added
+        else:
+            first_guard = GuardPosition()  # the very first guard
 
-        needed_guards = GuardRange(first_guard, findings.guards.position())
-        findings.extension_guards = findings.guards.subset(needed_guards)
-
-    def _first_guard_needed_by(self, extension: Extension) -> GuardPosition:
-        """Return the position from which a later call has to run this walk's guards.
-
-        The guards added so far cover the function's own code and variables. Each call already
-        checks those, with the guards of the function's ordinary walk. So they can be left out,
-        provided that both walks have found the same hashes.
-        """
-        has_same_hashes = self._findings.digests_by_symbol == extension.base_digests
-        if has_same_hashes:
-            return self._findings.guards.position()  # the next guard that will be added
-        return GuardPosition()  # the very first guard
-
-    def _add_extension(self, extension: Extension) -> None:
         for definition, context in extension.definitions:
             self._variables.add_value("the chosen code", definition, context, owner=definition)
         for symbol in extension.whole_variables:
@@ -168,29 +141,35 @@ class Walk:
 
         self._add_deferred_inputs()
         self._process_queue()
+        self._large_packages.add_sources_and_guards()
+
+        needed_guards = GuardRange(first_guard, findings.guards.position())
+        findings.extension_guards = findings.guards.subset(needed_guards)
 
     def _process_queue(self) -> None:
         """Analyze the queued functions, classes and modules, and all that they lead to."""
         queue = self._state.queue
         while queue:
             symbol, definition, context = queue.popleft()
-            self._add_definition_once(symbol, definition, context)
+
+            # Analyze a definition once for each set of options. The options can differ because the
+            # code may call another cached function, which has its own.
+            options = (context.tracking.untracked, self._state.hash_by_number(context))
+            visit = (symbol, options)
+            if visit not in self._visited:
+                self._visited.add(visit)
+                self._state.current_symbol = symbol
+                self._state.current_package = user_package_of(definition)
+                description = self._analyze(symbol, definition, context)
+
+                # If it has been analyzed before, with other options, combine both hashes.
+                earlier_digest = self._findings.digests_by_symbol.get(symbol)
+                self._findings.digests_by_symbol[symbol] = digest_of([earlier_digest, description])
 
             if not queue:
                 # Some variables had to wait until all code that may read them was known. Hashing
                 # them may queue more definitions.
                 self._add_deferred_inputs()
-
-    def _add_definition_once(self, symbol: Symbol, definition: Any, context: Context) -> None:
-        """Add a function, class or module to the key, unless it is there with the same options.
-
-        The options can differ because the code may call another cached function, which has its own.
-        """
-        options = (context.tracking.untracked, self._state.hash_by_number(context))
-        visit = (symbol, options)
-        if visit not in self._visited:
-            self._visited.add(visit)
-            self._add_definition(symbol, definition, context)
 
     def _add_deferred_inputs(self) -> None:
         """Add the inputs that can only be decided on when no code is waiting to be analyzed."""
@@ -199,15 +178,6 @@ class Walk:
         self._introspection.add_types_of_exposed_functions()
         if not self._state.queue:
             self._partial_reads.hash_deferred()
-
-    def _add_definition(self, symbol: Symbol, definition: Any, context: Context) -> None:
-        self._state.current_symbol = symbol
-        self._state.current_package = user_package_of(definition)
-        description = self._analyze(symbol, definition, context)
-
-        # The definition may have been analyzed before, with other options. Combine both hashes.
-        earlier_digest = self._findings.digests_by_symbol.get(symbol)
-        self._findings.digests_by_symbol[symbol] = digest_of([earlier_digest, description])
 
     def _analyze(self, symbol: Symbol, definition: Any, context: Context) -> Any:
         """Add the variables of a function, class or module to the key, and return a description.
