@@ -124,24 +124,16 @@ class Budget:
         if package in self._large_packages:
             return  # it is already hashed by its files
 
-        self._check_total_limit(package)
-        self._charge(package, work, definitions)
-        if self._is_too_large(package):
-            raise PackageTooLarge(self._large_packages | {package})
+        # Give up on analyzing any package once all of them together have taken too much work. But
+        # code that cannot be imported by name, as from `runpy`, has no files to hash instead.
+        if self.total > MAX_TOTAL_WORK and is_user_package(package):
+            raise PackageTooLarge(_AllUserPackages({*self._large_packages, package}))
 
-    def _charge(self, package: str, work: int, definitions: int) -> None:
-        """Add to a package's work, and note if it still has very many definitions to analyze."""
         self._work_by_package[package] += work
         if definitions > MAX_DEFINITIONS:
             self._packages_with_many_definitions.add(package)
-
-    def _check_total_limit(self, package: str) -> None:
-        """Give up on analyzing any package once all of them together have taken too much work."""
-        if self.total <= MAX_TOTAL_WORK:
-            return
-        # Code that cannot be imported by name, as from `runpy`, has no files to hash instead.
-        if is_user_package(package):
-            raise PackageTooLarge(_AllUserPackages({*self._large_packages, package}))
+        if self._is_too_large(package):
+            raise PackageTooLarge(self._large_packages | {package})
 
     def _is_too_large(self, package: str) -> bool:
         """Return whether a package should be hashed by its source files instead of analyzed."""
@@ -219,55 +211,44 @@ class PackageSources:
         cell, or reloads one of the package's modules.
         """
         modules = dict(sys.modules)
-        namespaces = {name: globals_in(modules[name]) for name in modules if self._contains(name)}
+        own_modules = [name for name in modules if name.partition(".")[0] == self._package]
+        namespaces = {name: globals_in(modules[name]) for name in own_modules}
         self._namespaces = list(namespaces.values())
 
         # Measure the program first, so that an import or a reload during the scan is noticed later.
         program_size = self._program_size()
-        reload_guards = _guards_against_reload(self._namespaces)
+        reload_guards = Guards()
+        for namespace in self._namespaces:  # a reload replaces a module's spec
+            reload_guards.expect(partial(namespace.get, "__spec__"), namespace.get("__spec__"))
 
-        self._read_sources(modules, namespaces)
-        self._scan_digest = self._hash_scan_results(program_size.package_globals)
-
-        # These two mark the scan as up to date. Set them last, since other threads may be looking.
-        self._reload_guards = reload_guards
-        self._scanned_size = program_size
-
-    def _read_sources(
-        self, modules: Mapping[str, ModuleType], namespaces: Mapping[str, dict[str, Any]]
-    ) -> None:
-        """Update the public attributes from the package's files and the user's other code.
-
-        Args:
-            modules: All loaded modules, by name.
-            namespaces: The globals of this package's loaded modules, by the module's name.
-        """
         files = list(_source_files(locations_of(self._package)))
-        self.digest = self._hash_files(files)
-
-        self._scan_other_code(modules)
-        self._classify_modules(list(namespaces), files)
-        self.settings = self._find_settings(namespaces)
-
-    def _hash_scan_results(self, global_count: int) -> str:
-        """Hash the results of a scan. The string is interned, so callers can compare with `is`."""
-        state = (
-            self.digest,
-            sorted(self.always_loaded_modules),
-            sorted(self.assigned_names),
-            global_count,
-        )
-        return sys.intern(digest_of(state).hex())
-
-    def _contains(self, module: str) -> bool:
-        return module.partition(".")[0] == self._package
-
-    def _hash_files(self, files: Collection[_SourceFile]) -> bytes:
         specs = {file_of(namespace): namespace.get("__spec__") for namespace in self._namespaces}
         digests = [
             (file.relative_path, self._hash_file(file.path, specs.get(file.path))) for file in files
         ]
-        return digest_of(sorted(digests))
+        self.digest = digest_of(sorted(digests))
+
+        self._scan_other_code(modules)
+        self._classify_modules(list(namespaces), files)
+        self.settings = [
+            (module, name)
+            for module in sorted(namespaces.keys() & self.always_loaded_modules)
+            for name, value in list(namespaces[module].items())
+            if self._is_setting(module, name, value)
+        ]
+
+        # The hash of the results is interned, so that callers can compare it with `is`.
+        state = (
+            self.digest,
+            sorted(self.always_loaded_modules),
+            sorted(self.assigned_names),
+            program_size.package_globals,
+        )
+        self._scan_digest = sys.intern(digest_of(state).hex())
+
+        # These two mark the scan as up to date. Set them last, since other threads may be looking.
+        self._reload_guards = reload_guards
+        self._scanned_size = program_size
 
     def _hash_file(self, path: str, spec: object) -> list[bytes]:
         """Return the hash of a source file, or two hashes if it was edited after its import.
@@ -328,15 +309,11 @@ class PackageSources:
             sources: The text of the user's other code.
             imports: The words of each import statement in that text.
         """
-        aliases = self._possible_aliases(imports)
+        aliases = {word for words in imports if self._package in words for word in words}
         assignments = (
             words for source in sources for words in _words_of_matches(_ASSIGNMENT, source)
         )
         return {word for words in assignments if not words.isdisjoint(aliases) for word in words}
-
-    def _possible_aliases(self, imports: list[set[str]]) -> set[str]:
-        """Return all words in the imports of this package, since any may name something in it."""
-        return {word for words in imports if self._package in words for word in words}
 
     def _other_sources(self, modules: Mapping[str, ModuleType]) -> Iterator[str]:
         """Yield the user's source code outside this package that may refer to the package."""
@@ -361,14 +338,6 @@ class PackageSources:
             if path:
                 yield path
 
-    def _find_settings(self, namespaces: Mapping[str, dict[str, Any]]) -> list[tuple[str, str]]:
-        return [
-            (module, name)
-            for module in sorted(namespaces.keys() & self.always_loaded_modules)
-            for name, value in list(namespaces[module].items())
-            if self._is_setting(module, name, value)
-        ]
-
     def _is_setting(self, module: str, name: str, value: Any) -> bool:
         """Return whether other code assigns a global, or the global looks like configuration."""
         is_module = bool(globals_in(value))
@@ -391,14 +360,6 @@ def _user_modules_named_by(imports: list[set[str]], modules: Mapping[str, Module
         for name, module in modules.items()
         if imported_words.issuperset(name.split(".")) and user_package_of(module)
     }
-
-
-def _guards_against_reload(namespaces: Collection[dict[str, Any]]) -> Guards:
-    """Return checks that fail once any of these modules is reloaded, which replaces its spec."""
-    checks = Guards()
-    for namespace in namespaces:
-        checks.expect(partial(namespace.get, "__spec__"), namespace.get("__spec__"))
-    return checks
 
 
 def sources_of(package: str) -> PackageSources:

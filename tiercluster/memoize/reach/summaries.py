@@ -189,19 +189,15 @@ class _Summarizer:
         if not callable(value):
             summary.strings.update(strings_in(value))  # they may name files that the code reads
         summary.digest = digest_of(self._describe(self._variable.name, value, MAX_DEPTH))
-        self._watch_for_new_globals()
-        return summary
 
-    def _watch_for_new_globals(self) -> None:
-        """Remember how many globals each module has, to make the summary again if one gains any.
-
-        The code may mention a name that is not defined yet.
-        """
-        summary = self._summary
+        # The code may mention a name that is not defined yet. So remember how many globals each
+        # module has, to make the summary again if one gains any.
         involved_globals = [self._variable, *summary.mentioned_globals.values()]
         namespaces = {id(variable.namespace): variable.namespace for variable in involved_globals}
         summary.namespaces = list(namespaces.values())
         summary.namespace_sizes = [len(namespace) for namespace in summary.namespaces]
+
+        return summary
 
     def _watch_global(self, variable: Global) -> Any:
         """Return a global's value, and remember it so that an assignment is noticed."""
@@ -222,7 +218,9 @@ class _Summarizer:
         """
         if type(value) in PRIMITIVES:
             if type(value) is str and may_name_file(value):
-                return self._describe_file_name(value)
+                self._summary.strings.add(value)
+                # Only the full hash makes a path relative, so that all checkouts get the same key.
+                return self._hash_in_full_later(value) if os_path.isabs(value) else value
             return value
 
         is_cache = is_cache_name(name) and not callable(value)
@@ -241,11 +239,6 @@ class _Summarizer:
                 description = self._describe_code_or_object(name, value, max_depth - 1)
             self._descriptions[id(value)] = digest_of(description)
         return self._descriptions[id(value)]
-
-    def _describe_file_name(self, text: str) -> Any:
-        self._summary.strings.add(text)
-        # Only the full hash makes a path relative, so that all checkouts get the same key.
-        return self._hash_in_full_later(text) if os_path.isabs(text) else text
 
     def _hash_in_full_later(self, value: Any) -> list[str]:
         """Have a value hashed in full later, and return the placeholder that stands for it."""
@@ -271,7 +264,8 @@ class _Summarizer:
 
         is_definition = issubclass(cls, (FunctionType, type, ModuleType))
         package = user_package_of(value if is_definition else cls)  # None for a library
-        if self._needs_full_hash(cls, package):
+        is_other_user_code = package is not None and package != self._package
+        if is_other_user_code or issubclass(cls, (StandsFor, PurePath)):
             return self._hash_in_full_later(value)
 
         if package is None:  # record which library the value comes from
@@ -279,25 +273,33 @@ class _Summarizer:
 
         is_in_package = package == self._package
         if issubclass(cls, ModuleType):
-            return self._describe_module(value, is_in_package=is_in_package)
+            if is_in_package:  # a module that is held as a value may be used in any way
+                self._summary.mentioned_globals |= find_all_globals(globals_in(value), self._guards)
+            return module_name(globals_in(value))
+
         if is_in_package and _rewrites_itself(value):
-            return self._describe_changing_wrapper(name, value, max_depth)
+            # Describe the wrapper only by the function inside it and by its class. The rest changes
+            # at its first call, which must not change the hash.
+            wrapped = self._describe(name, value.__wrapped__, max_depth)
+            return wrapped, self._describe(name, type(value), max_depth)
+
+        # The package's functions and classes are described in full, and a library's by name.
+        if cls is FunctionType:
+            if is_in_package:
+                return self._describe_function(value, max_depth)
+            return self._describe_library_object(name, value, max_depth)
         if is_definition:
-            return self._describe_definition(name, value, max_depth, is_in_package=is_in_package)
-        return self._describe_instance(name, value, max_depth)
+            if is_in_package:
+                return self._describe_class(value, max_depth)
+            return [str(module_of(value)), value.__qualname__]
 
-    def _describe_changing_wrapper(self, name: str, wrapper: Any, max_depth: int) -> Any:
-        """Describe a wrapper only by the function inside it and by its class.
-
-        The rest of the wrapper changes at its first call, which must not change the hash.
-        """
-        wrapped = self._describe(name, wrapper.__wrapped__, max_depth)
-        return wrapped, self._describe(name, type(wrapper), max_depth)
-
-    def _needs_full_hash(self, cls: type, user_package: str | None) -> bool:
-        """Return whether a value is the user's other code, a cached function or a path."""
-        is_other_user_code = user_package is not None and user_package != self._package
-        return is_other_user_code or issubclass(cls, (StandsFor, PurePath))
+        # What remains is an instance of some class.
+        if library_name(cls) or is_model(cls) or _is_library_connection(cls):
+            return self._hash_in_full_later(value)
+        return [
+            self._describe(name, cls, max_depth + 1),  # the class is not a further level of nesting
+            self._describe_state(name, value, max_depth),
+        ]
 
     def _link_if_other_global(self, value: Any) -> str | None:
         """Return the name of a definition that is another global of the package, and link to it.
@@ -315,15 +317,6 @@ class _Summarizer:
         return variable.qualified_name
 
     # --- data -----------------------------------------------------------------------------------
-
-    def _describe_instance(self, name: str, value: Any, max_depth: int) -> Any:
-        cls: Any = type(value)
-        if library_name(cls) or is_model(cls) or _is_library_connection(cls):
-            return self._hash_in_full_later(value)
-        return [
-            self._describe(name, cls, max_depth + 1),  # the class is not a further level of nesting
-            self._describe_state(name, value, max_depth),
-        ]
 
     def _describe_state(self, name: str, value: Any, max_depth: int) -> Any:
         """Convert the contents of an object, without its class, to nested lists to hash.
@@ -362,11 +355,7 @@ class _Summarizer:
         if cls in SCALARS or cls is range or issubclass(cls, (Number, str)):
             return repr(value)
 
-        return self._describe_other_object(name, value, max_depth)
-
-    def _describe_other_object(self, name: str, value: Any, max_depth: int) -> Any:
-        """Describe the contents of an object that is not a collection, wrapper or simple value."""
-        cls: type = type(value)
+        # Any other object.
         is_user_object = user_package_of(cls) is not None
         if is_user_object and _is_immutable(cls):  # its attributes are only caches, so skip them
             return self._describe_by_name(name, value, max_depth)
@@ -385,9 +374,15 @@ class _Summarizer:
 
         # A dict inside a private global, as in ``_registry["units"]``, is usually a lookup table
         # that the package has built for itself.
-        is_lookup_table = base is dict and self._is_inside_private_global(name)
+        global_name = self._variable.qualified_name.rpartition(".")[2]
+        is_inside_private_global = global_name.startswith("_") and name != global_name
+        is_lookup_table = base is dict and is_inside_private_global
         if is_lookup_table and cls is defaultdict:
-            entries = _without_empty_values(entries)
+            # Drop the empty entries that merely reading a defaultdict adds, to keep its hash
+            # stable.
+            entries = [
+                (key, item) for key, item in entries if type(item) not in _COLLECTIONS or item
+            ]
 
         items = [[self._describe(name, part, max_depth) for part in entry] for entry in entries]
         # The order of a set differs between processes, and a table may be built from a set.
@@ -419,27 +414,19 @@ class _Summarizer:
         """
         is_mapping = hasattr(base, "keys")
         if is_mapping:
-            return self._watch_mapping_entries(collection, base)
+            # Use the methods of the built-in class, since a subclass may override them.
+            keys = base.keys(collection)
+            values = base.values(collection)
+            self._guards.watch_contents(keys)
+            self._guards.watch_contents(values)
+
+            pairs = zip(list(keys), list(values), strict=False)
+            return [(key, value) for key, value in pairs if not self._is_overload(key, value)]
 
         is_mutable = base not in (tuple, frozenset)
         if is_mutable:
             self._guards.watch_contents(collection)
         return [(item,) for item in list(collection) if not self._is_overload(item)]
-
-    def _watch_mapping_entries(self, mapping: Any, base: Any) -> list[tuple[Any, ...]]:
-        """Return and watch the entries of a mapping, whose built-in class is ``base``."""
-        # Use the methods of the built-in class, since a subclass may override them.
-        keys = base.keys(mapping)
-        values = base.values(mapping)
-        self._guards.watch_contents(keys)
-        self._guards.watch_contents(values)
-
-        pairs = zip(list(keys), list(values), strict=False)
-        return [(key, value) for key, value in pairs if not self._is_overload(key, value)]
-
-    def _is_inside_private_global(self, attribute: str) -> bool:
-        global_name = self._variable.qualified_name.rpartition(".")[2]
-        return global_name.startswith("_") and attribute != global_name
 
     def _is_overload(self, key: Any, *values: Any) -> bool:
         """Return whether an entry looks like ``(Matrix, Matrix): multiply`` in a dispatch table.
@@ -521,54 +508,21 @@ class _Summarizer:
 
     # --- code -----------------------------------------------------------------------------------
 
-    def _describe_module(self, module: ModuleType, *, is_in_package: bool) -> str:
-        if is_in_package:  # a module that is held as a value may be used in any way
-            self._summary.mentioned_globals |= find_all_globals(globals_in(module), self._guards)
-        return module_name(globals_in(module))
-
-    def _describe_definition(
-        self, name: str, value: Any, max_depth: int, *, is_in_package: bool
-    ) -> Any:
-        """Describe a function or class for hashing: the package's in full, a library's by name."""
-        if type(value) is FunctionType:
-            if is_in_package:
-                return self._describe_function(value, max_depth)
-            return self._describe_library_object(name, value, max_depth)
-
-        if is_in_package:
-            return self._describe_class(value, max_depth)
-        return [str(module_of(value)), value.__qualname__]
-
     def _describe_class(self, cls: type, max_depth: int) -> Any:
         """Describe a class for hashing by its name, metaclass, bases and members."""
         self._guards.watch_contents(vars(cls).values())  # notice if a member is replaced later
-        members = self._skip_counters_and_caches(cls)
-        self._record_possible_inputs_of_class(cls, members)
 
-        bases = self._describe_metaclass_and_bases(cls, max_depth)
-        return [cls.__qualname__, bases, self._describe_members(members, max_depth)]
-
-    def _skip_counters_and_caches(self, cls: type) -> dict[str, Any]:
-        """Return a class's members, except for those that change as the program runs."""
+        # Skip the members that change as the program runs.
         members = {}
         for name, member in list(vars(cls).items()):
             if _is_bookkeeping(cls, name, member):
                 self._summary.skipped.append((name, member))
             else:
                 members[name] = member
-        return members
 
-    def _describe_metaclass_and_bases(self, cls: type, max_depth: int) -> list[Any]:
-        classes = (type(cls), *cls.__bases__)
-        # No variable holds them, so they are described without a name.
-        return [self._describe(name="", value=each, max_depth=max_depth) for each in classes]
-
-    def _record_possible_inputs_of_class(self, cls: type, members: Mapping[str, Any]) -> None:
-        """Record the strings and fields of a class that may name files or environment variables.
-
-        For example, pydantic-settings fills the field ``port`` from the variable APP_PORT if the
-        class has ``model_config = {"env_prefix": "APP_"}``.
-        """
+        # Strings and fields may name files or environment variables. For example, pydantic-settings
+        # fills the field ``port`` from the variable APP_PORT if the class has
+        # ``model_config = {"env_prefix": "APP_"}``.
         self._summary.names_read.update(annotations_of(cls))  # the names of the fields
         for member in members.values():
             if type(member) is str:
@@ -576,11 +530,37 @@ class _Summarizer:
             elif type(member) is dict:
                 self._summary.strings.update(strings_in(member))
 
+        # No variable holds the metaclass and the bases, so they are described without a name.
+        classes = (type(cls), *cls.__bases__)
+        bases = [self._describe(name="", value=each, max_depth=max_depth) for each in classes]
+        return [cls.__qualname__, bases, self._describe_members(members, max_depth)]
+
     def _describe_function(self, function: FunctionType, max_depth: int) -> Any:
         """Describe a function for hashing, and record the globals and files that it may use."""
         names = _names_in_code(function.__code__)
-        code_description = self._describe_code_and_record_inputs(function, names)
-        self._record_globals_and_computed_imports(function, names)
+
+        # `_describe_code` adds the file names that it finds to the summary's strings.
+        earlier_string_count = len(self._summary.strings)
+        code_description = self._describe_code(function.__code__, function.__globals__, names)
+        has_file_names = len(self._summary.strings) > earlier_string_count
+
+        # A name such as "strftime" shows that a global setting, here the locale, matters.
+        self._summary.names_read |= names & global_settings.RELEVANT_NAMES
+
+        uses_environment = not ENVIRONMENT_ACCESSORS.isdisjoint(names)
+        if has_file_names or uses_environment or _may_build_paths(function, names):
+            # Record whatever may name a file or an environment variable. This analysis is slow.
+            analysis = analyze(function.__code__)
+            self._summary.strings |= analysis.strings
+            self._summary.names_read |= analysis.names_read
+
+        # Record what the function may use outside itself, judging by the names in its code.
+        if names:
+            self._summary.mentioned_globals |= find_globals(
+                function.__globals__, names, self._guards
+            )
+        if "import_module" in names or "__import__" in names:
+            self._summary.has_computed_imports = True
 
         if "IPython" in sys.modules:  # its ``%autoreload`` replaces code in place
             self._guards.watch_attribute(function, "__code__")
@@ -590,71 +570,22 @@ class _Summarizer:
         values_description = self._describe_members(values, max_depth) if values else {}
         return [code_description, values_description]
 
-    def _describe_code_and_record_inputs(self, function: FunctionType, names: set[str]) -> Any:
-        """Describe a function's code for hashing, and record any signs of inputs such as files.
-
-        ``names`` holds the globals and attributes that occur in the code.
-        """
-        # `_describe_code` adds the file names that it finds to the summary's strings.
-        earlier_string_count = len(self._summary.strings)
-        description = self._describe_code(function.__code__, function.__globals__, names)
-        has_file_names = len(self._summary.strings) > earlier_string_count
-
-        # A name such as "strftime" shows that a global setting, here the locale, matters.
-        self._summary.names_read |= names & global_settings.RELEVANT_NAMES
-
-        uses_environment = not ENVIRONMENT_ACCESSORS.isdisjoint(names)
-        if has_file_names or uses_environment or _may_build_paths(function, names):
-            self._record_all_strings_and_names(function.__code__)
-        return description
-
-    def _record_all_strings_and_names(self, code: CodeType) -> None:
-        """Record whatever may name a file or an environment variable. This analysis is slow."""
-        analysis = analyze(code)
-        self._summary.strings |= analysis.strings
-        self._summary.names_read |= analysis.names_read
-
-    def _record_globals_and_computed_imports(self, function: FunctionType, names: set[str]) -> None:
-        """Record what a function may use outside itself, judging by the names in its code."""
-        if names:
-            self._summary.mentioned_globals |= find_globals(
-                function.__globals__, names, self._guards
-            )
-        if "import_module" in names or "__import__" in names:
-            self._summary.has_computed_imports = True
-
     def _watch_function_values(self, function: FunctionType, names: set[str]) -> dict[str, Any]:
         """Return a function's attributes, closure variables and defaults, by name.
 
         This also adds checks that fail if any of them is replaced later. ``names`` holds the names
         that occur in the function's code.
         """
-        return {
-            **self._watch_function_attributes(function, names),
-            **self._watch_closure(function),
-            **self._watch_defaults(function),
-        }
-
-    def _watch_function_attributes(self, function: FunctionType, names: set[str]) -> dict[str, Any]:
-        """Return a function's attributes, and notice if any is replaced or added."""
         values = dict(vars(function))
         may_set_own_attribute = function.__name__ in names  # as in ``load.cache = {}``
         if values or may_set_own_attribute:
             self._guards.watch_contents(vars(function).values())
-        return values
 
-    def _watch_closure(self, function: FunctionType) -> dict[str, Any]:
-        """Return a function's closure variables, and notice if any is assigned."""
-        values = {}
         for name, cell in closure_cells(function).items():
             if name != "__class__":  # Python adds that one for `super`
                 values[name] = cell_content(cell)
                 self._guards.expect(partial(cell_content, cell), values[name])
-        return values
 
-    def _watch_defaults(self, function: FunctionType) -> dict[str, Any]:
-        """Return a function's defaults, and notice if the positional ones are replaced."""
-        values: dict[str, Any] = {}
         if function.__defaults__:
             values["defaults"] = self._guards.watch_attribute(function, "__defaults__")
         if function.__kwdefaults__:
@@ -704,13 +635,10 @@ class _Summarizer:
 
         package = module.partition(".")[0]
         summary.module_names.add(package)
-        if self._is_other_user_package(package) and _has_absolute_import(code, module):
-            summary.imported_user_packages.add(package)
-
-    def _is_other_user_package(self, package: str) -> bool:
         if not package or package == self._package:
-            return False
-        return _is_user_package(package, *sys.path)
+            return
+        if _is_user_package(package, *sys.path) and _has_absolute_import(code, module):
+            summary.imported_user_packages.add(package)
 
 
 # --- the globals that code mentions -------------------------------------------------------------
@@ -751,10 +679,16 @@ def find_imported_globals(
     for module, names in summary.imports:  # with the names that the code may use in the module
         if module in sources.always_loaded_modules:
             global_names = set(names) - _on_demand_submodules(module, names, sources)
-            variables |= _globals_used_in(module, global_names, guards)
+            namespace = globals_in(sys.modules.get(module))
+            if global_names:
+                variables |= find_globals(namespace, global_names, guards)
+            else:  # nothing shows which of them the code uses
+                variables |= find_all_globals(namespace, guards)
 
     if _may_import_on_demand(summary, sources):
-        variables |= _settings_of(sources)
+        for module, name in sources.settings:
+            namespace = globals_in(sys.modules.get(module))
+            variables[f"{module}.{name}"] = Global(namespace, name, module)
     return variables
 
 
@@ -777,22 +711,6 @@ def _on_demand_submodules(
 ) -> set[str]:
     """Return the names in ``from package import name`` that are modules loaded only on demand."""
     return {name for name in names if f"{package}.{name}" in sources.on_demand_modules}
-
-
-def _globals_used_in(module: str, names: Collection[str], guards: Guards) -> dict[str, Global]:
-    """Return the globals of an imported module that code with these names may use."""
-    namespace = globals_in(sys.modules.get(module))
-    if names:
-        return find_globals(namespace, names, guards)
-    return find_all_globals(namespace, guards)  # nothing shows which of them the code uses
-
-
-def _settings_of(sources: PackageSources) -> dict[str, Global]:
-    settings = {}
-    for module, name in sources.settings:
-        namespace = globals_in(sys.modules.get(module))
-        settings[f"{module}.{name}"] = Global(namespace, name, module)
-    return settings
 
 
 def find_all_globals(namespace: dict[str, Any], guards: Guards) -> dict[str, Global]:
@@ -877,7 +795,11 @@ def _readable_globals(
     """
     if may_read_all:
         guards.watch_contents(namespace)
-    candidates = list(namespace) if may_read_all else _globals_among(names, namespace)
+        candidates = list(namespace)
+    else:  # the names that are globals, or will be after a ``lazy import``
+        candidates = [
+            name for name in names if name in namespace or pending_import_of(namespace, name)
+        ]
 
     is_package = "__path__" in namespace
     for name in candidates:
@@ -889,11 +811,6 @@ def _readable_globals(
         is_unused_export = is_package and callable(value) and name not in names
         if not is_unused_export:
             yield name, value
-
-
-def _globals_among(names: Collection[str], namespace: dict[str, Any]) -> list[str]:
-    """Return the names that are globals of a module, or will be after a ``lazy import``."""
-    return [name for name in names if name in namespace or pending_import_of(namespace, name)]
 
 
 def _read_and_watch_if_lazy(namespace: dict[str, Any], name: str, guards: Guards) -> Any:
@@ -951,27 +868,14 @@ def _is_bookkeeping(cls: type, name: str, member: Any) -> bool:
 
     is_plain_data = type(member) in PRIMITIVES or type(member) in _COLLECTIONS
     if is_plain_data:
-        is_private = name.startswith("_")  # public data is a setting
-        return is_private and _is_private_data_bookkeeping(cls, name)
+        if not name.startswith("_"):
+            return False  # public data is a setting
+        has_immutable_instances = _is_immutable(cls) or issubclass(cls, Enum)
+        is_named_like_counter = bool(_COUNTER_NAME.fullmatch(name))  # such as "_count"
+        return has_immutable_instances or is_named_like_counter
 
     is_special_dict = issubclass(type(member), dict)  # such as an LRU cache of instances
     return is_special_dict and _is_immutable(cls)
-
-
-def _is_private_data_bookkeeping(cls: type, name: str) -> bool:
-    """Guess whether a class's private number or collection is a counter or a cache."""
-    has_immutable_instances = _is_immutable(cls) or issubclass(cls, Enum)
-    is_named_like_counter = bool(_COUNTER_NAME.fullmatch(name))  # such as "_count"
-    return has_immutable_instances or is_named_like_counter
-
-
-def _is_empty_collection(value: Any) -> bool:
-    return type(value) in _COLLECTIONS and not value
-
-
-def _without_empty_values(entries: list[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
-    """Drop the empty entries that merely reading a defaultdict adds, to keep its hash stable."""
-    return [(key, value) for key, value in entries if not _is_empty_collection(value)]
 
 
 def _is_method_or_descriptor(value: Any) -> bool:
