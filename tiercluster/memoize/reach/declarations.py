@@ -47,7 +47,8 @@ def constant[T](value: T) -> T:
         The value itself.
     """
     release_unused()
-    if _is_number_or_short_string(value):
+    is_number_or_short_string = type(value) in PRIMITIVES and length_hint(value) <= SLICE_CHARS
+    if is_number_or_short_string:
         return value  # it is quick to hash, and unrelated code may share it
 
     caller_globals = sys._getframe(1).f_globals
@@ -58,10 +59,6 @@ def constant[T](value: T) -> T:
         forget(id(value))  # an earlier declaration no longer describes the value
         _warn_of_unhashable(value, error)
     return value
-
-
-def _is_number_or_short_string(value: Any) -> bool:
-    return type(value) in PRIMITIVES and length_hint(value) <= SLICE_CHARS
 
 
 def _warn_of_unhashable(value: object, error: TypeError) -> None:

@@ -281,28 +281,16 @@ class _ItemCache:
             if cached and self._is_valid(cached):
                 return cached.reach
 
-        return self._hash_and_remember(selecting_arguments, cache_key)
-
-    def _hash_and_remember(
-        self, arguments: Mapping[str, Any], cache_key: tuple[Any, ...]
-    ) -> Reach | None:
-        """Hash an item such as ``documents[3]``, and cache the hash for later calls.
-
-        Args:
-            arguments: The arguments that select the item, by name.
-            cache_key: The same arguments, in the order in which they are used as keys.
-
-        Returns:
-            The hashed item. None if it cannot be hashed apart from the rest of its variable.
-        """
-        selection = self._select(arguments)
-        hashed_item = self._hash_item_alone(selection, arguments)
+        # No cached hash is valid, so hash the item, and cache that for later calls.
+        selection = self._select(selecting_arguments)
+        hashed_item = self._hash_item_alone(selection, selecting_arguments)
         value_ids = _ids_to_watch(selection, is_hashed_alone=hashed_item is not None)
 
         # For ``tables[name][row]``, we may have hashed all of ``tables[name]``. The same hash is
         # then right for every ``row``, so leave the unused arguments out of the cache key.
         shortened_cache_key = cache_key[: selection.arguments_used]
-        self._remember(shortened_cache_key, _CachedItem(hashed_item, arguments, value_ids))
+        new_item = _CachedItem(hashed_item, selecting_arguments, value_ids)
+        self._remember(shortened_cache_key, new_item)
         return hashed_item
 
     def _select(self, arguments: Mapping[str, Any]) -> Selection:
@@ -323,7 +311,11 @@ class _ItemCache:
         must not keep them all alive.
         """
         items = self._cached_items.copy()  # other threads may be reading the original
-        if self._has_deleted_oldest_or_newest(list(items.values())):
+
+        # Checking all items is slow, so do that only if the first or the last one is gone.
+        old_items = list(items.values())
+        oldest_and_newest = old_items[:1] + old_items[-1:]  # empty if nothing is cached yet
+        if not all(self._is_still_in_variable(old) for old in oldest_and_newest):
             items = {key: old for key, old in items.items() if self._is_still_in_variable(old)}
 
         items[cache_key] = item
@@ -331,11 +323,6 @@ class _ItemCache:
             oldest_key = next(iter(items))
             del items[oldest_key]
         self._cached_items = items
-
-    def _has_deleted_oldest_or_newest(self, items: list[_CachedItem]) -> bool:
-        """Return whether the first or last item is gone from its variable. Checking all is slow."""
-        oldest_and_newest = items[:1] + items[-1:]  # empty if nothing is cached yet
-        return not all(self._is_still_in_variable(item) for item in oldest_and_newest)
 
     def _hash_item_alone(self, item: Selection, arguments: Mapping[str, Any]) -> Reach | None:
         """Hash an item such as ``documents[3]`` without the rest of its variable.
@@ -348,7 +335,12 @@ class _ItemCache:
             The item's hash, with the code and files that the item refers to. None if that is not
             enough, and the caller must hash the whole variable.
         """
-        hashed_item = self._hash_if_plain_data(item, arguments)
+        # The item must be plain data, or have been until the function changed it.
+        hashed_item: Reach | None
+        if item.has_only_small_primitives or self._is_independent_of_container(item):
+            hashed_item = self._function_reach.hash_selected_part(self._variable, arguments)
+        else:
+            hashed_item = self._hash_if_changed_by_function(item, arguments)
         if hashed_item is None:
             return None
 
@@ -357,12 +349,6 @@ class _ItemCache:
         if _may_name_globals_or_code(hashed_item.files.strings, self._function_reach):
             return None
         return hashed_item
-
-    def _hash_if_plain_data(self, item: Selection, arguments: Mapping[str, Any]) -> Reach | None:
-        """Hash an item that is plain data, or was until the function changed it; None otherwise."""
-        if item.has_only_small_primitives or self._is_independent_of_container(item):
-            return self._function_reach.hash_selected_part(self._variable, arguments)
-        return self._hash_if_changed_by_function(item, arguments)
 
     def _hash_if_changed_by_function(
         self, selection: Selection, arguments: Mapping[str, Any]

@@ -84,14 +84,10 @@ def take_snapshots(value: Any) -> Snapshots:
     cls: type = type(value)
     if cls is SimpleNamespace or is_user_code(cls):
         for name, attribute in attributes(value).items():
-            snapshots[name] = _snapshot_of(attribute, _cached_property_function(cls, name))
+            descriptor = static_attribute(cls, (name,))
+            property_function = descriptor.func if type(descriptor) is cached_property else None
+            snapshots[name] = _snapshot_of(attribute, property_function)
     return snapshots
-
-
-def _cached_property_function(cls: type, name: str) -> Any:
-    """Return the function of a class's `cached_property`, or None if it has none of that name."""
-    descriptor = static_attribute(cls, (name,))
-    return descriptor.func if type(descriptor) is cached_property else None
 
 
 def _snapshot_of(value: Any, property_function: Any = None) -> Snapshot:
@@ -104,26 +100,20 @@ def _count_loaded_objects(value: Any) -> int:
     """Return how many objects may have been loaded into a container on first use."""
     cls: type = type(value)
     if issubclass(cls, dict):
-        return _count_loaded_dict_values(value)
+        # Count the values that may be loaded objects, as in ``models[name] = load(name)``. Numbers
+        # and strings are not counted, because they are usually tallies or ids.
+        if dict.__len__(value) > MAX_LOADED:
+            return 0  # so large a dict holds data, rather than objects that are loaded on demand
+
+        # Hot path: `map` runs the loops in C.
+        value_types = list(map(type, dict.values(value)))
+        primitive_count = sum(map(PRIMITIVES.__contains__, value_types))
+        return len(value_types) - primitive_count
 
     if cls in (list, set) and len(value) > 0:
         # A list is loaded all at once, so it counts as one object. Appending to it is not a load.
         return 1
     return 0
-
-
-def _count_loaded_dict_values(mapping: dict[Any, Any]) -> int:
-    """Count the values of a dict that may be loaded objects, as in ``models[name] = load(name)``.
-
-    Numbers and strings are not counted, because they are usually tallies or ids.
-    """
-    if dict.__len__(mapping) > MAX_LOADED:
-        return 0  # a dict of this size holds data, rather than objects that are loaded on demand
-
-    # Hot path: `map` runs the loops in C.
-    value_types = list(map(type, dict.values(mapping)))
-    primitive_count = sum(map(PRIMITIVES.__contains__, value_types))
-    return len(value_types) - primitive_count
 
 
 def find_lazy_loads(
@@ -147,8 +137,12 @@ def find_lazy_loads(
         is_variable = part is WHOLE_VARIABLE
         return is_variable and _is_growing_memo(variable, before[part], after[part], functions)
 
+    changed_parts = [part for part in after if after[part] != before.get(part)]
+    if WHOLE_VARIABLE in changed_parts:
+        changed_parts = [WHOLE_VARIABLE]
+
     lazy_loads = []
-    for part in _changed_parts(before, after):
+    for part in changed_parts:
         if not has_grown(part):
             return []  # the run has replaced or removed something
 
@@ -172,12 +166,6 @@ def _is_growing_memo(
     return after.size > before.size and is_memo_table(variable, codes)
 
 
-def _changed_parts(before: Snapshots, after: Snapshots) -> list[str | None]:
-    """Return the changed attributes, or only `WHOLE_VARIABLE` if the variable itself changed."""
-    changed = [name for name in after if after[name] != before.get(name)]
-    return [WHOLE_VARIABLE] if WHOLE_VARIABLE in changed else changed
-
-
 def may_load_attribute(method: FunctionType, name: str) -> bool:
     """Return whether a method assigns an attribute, or is its `cached_property`."""
     return name == method.__name__ or name in analyze(method.__code__).assigned
@@ -197,29 +185,15 @@ def _find_loaders(
     writers = [function for function in functions if _writes_to(name, function.__code__)]
 
     for writer in writers:
-        if _stores_varying_argument(writer, name, functions):
-            if not _is_constructor(writer):  # a constructor only sets the initial value
+        code = writer.__code__
+        stores_argument = any(write.is_from_arguments for write in _writes_to(name, code))
+        if stores_argument and not _is_always_called_with_defaults(writer, functions):
+            if code.co_name != "__init__":  # a constructor only sets the initial value
                 return []
-        elif _is_written_after_check(writer, functions):
+        elif any(checks_before_writing(caller.__code__, code) for caller in functions):
+            # The writer, or a function that calls it, first checks what it will write.
             loaders.append(writer)
     return loaders
-
-
-def _is_constructor(function: FunctionType) -> bool:
-    return function.__code__.co_name == "__init__"
-
-
-def _stores_varying_argument(
-    writer: FunctionType, name: str, callers: Sequence[FunctionType]
-) -> bool:
-    """Return whether a function writes a value to ``name`` that differs with its arguments."""
-    stores_argument = any(write.is_from_arguments for write in _writes_to(name, writer.__code__))
-    return stores_argument and not _is_always_called_with_defaults(writer, callers)
-
-
-def _is_written_after_check(writer: FunctionType, functions: Sequence[FunctionType]) -> bool:
-    """Return whether ``writer``, or a function that calls it, first checks what it will write."""
-    return any(checks_before_writing(caller.__code__, writer.__code__) for caller in functions)
 
 
 def _writes_to(name: str, code: CodeType) -> list[Write]:

@@ -10,7 +10,6 @@ A change by any other code is an input: ``predict`` must see what a cached ``fit
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from tiercluster.common.recent import Recent
@@ -20,7 +19,7 @@ from tiercluster.memoize.symbols import Symbol
 
 from . import messages
 from .findings import Findings, HarmlessChange, HashedVariable, VariableId
-from .lazy_loads import WHOLE_VARIABLE, LazyLoad, find_lazy_loads
+from .lazy_loads import WHOLE_VARIABLE, find_lazy_loads
 
 MAX_HARMLESS_CHANGES: Final = 1024  # variables whose change by a cached function is remembered
 
@@ -61,49 +60,35 @@ def accept_harmless_changes(before: Findings, after: Findings) -> Changes:
     Returns:
         The other changes, divided by who made them. If there are any, the result is not stored.
     """
+    changed_symbols = [
+        symbol
+        for symbol, old_digest in before.digests_by_symbol.items()
+        if symbol in after.digests_by_symbol and after.digests_by_symbol[symbol] != old_digest
+    ]
+
     changes = Changes(by_function=[], by_others=[])
-    for symbol in _changed_symbols(before, after):
+    for symbol in changed_symbols:
         old = before.variables.get(symbol)
         new = after.variables.get(symbol)
         if old is None or new is None:
             changes.by_others.append(symbol)  # a function or class was redefined
             continue
 
-        if _accept_if_library_filled_caches(old, new):
-            continue
+        is_same_object = old.value_id == new.value_id
+        if is_same_object and accept_if_only_fills(old.fingerprint, new.fingerprint):
+            continue  # a library has only filled the object's internal caches
 
-        writers = _possible_writers(before, old, new)
+        # A method can mutate an object, but only an assignment can replace it.
+        if is_same_object:
+            writers = frozenset(before.writes.functions_changing[old.id.name])
+        else:
+            writers = frozenset(before.writes.functions_assigning[old.id.name])
+
         if not writers:  # none of the function's own code can have made this change
             changes.by_others.append(symbol)
         elif not _remember_if_harmless(before, old, new, writers):
             changes.by_function.append(messages.changed_variable(symbol, _advice_for(old, new)))
     return changes
-
-
-def _changed_symbols(before: Findings, after: Findings) -> list[Symbol]:
-    return [
-        symbol
-        for symbol, old_digest in before.digests_by_symbol.items()
-        if symbol in after.digests_by_symbol and after.digests_by_symbol[symbol] != old_digest
-    ]
-
-
-def _accept_if_library_filled_caches(old: HashedVariable, new: HashedVariable) -> bool:
-    """Return whether a library has only filled an object's internal caches, and accept that."""
-    is_same_object = old.value_id == new.value_id
-    return is_same_object and accept_if_only_fills(old.fingerprint, new.fingerprint)
-
-
-def _possible_writers(
-    findings: Findings, old: HashedVariable, new: HashedVariable
-) -> frozenset[str]:
-    """Return the functions in some code that can have changed a variable from old to new."""
-    name = old.id.name
-    # A method can mutate an object, but only an assignment can replace it.
-    is_same_object = old.value_id == new.value_id
-    if is_same_object:
-        return frozenset(findings.writes.functions_changing[name])
-    return frozenset(findings.writes.functions_assigning[name])
 
 
 def _remember_if_harmless(
@@ -126,7 +111,17 @@ def _remember_if_harmless(
     if earlier_change and earlier_change.digest_after == new.fingerprint.digest:
         return True  # this run has not changed the variable any further
 
-    lazy_loads = _lazy_loads_so_far(findings, old, new, earlier_change)
+    functions = findings.definitions.functions
+    lazy_loads = find_lazy_loads(old.id.name, old.snapshots, new.snapshots, functions)
+    if earlier_change:
+        # Only one change is remembered for each variable, so it has to include the earlier loads.
+        # The two changes count as lazy loading only if each of them does.
+        if earlier_change.loads and lazy_loads:
+            loads_by_name = {load.name: load for load in [*lazy_loads, *earlier_change.loads]}
+            lazy_loads = list(loads_by_name.values())
+        else:
+            lazy_loads = []
+
     is_harmless = lazy_loads or old.is_library_state or _has_filled_cache(old, new)
     if not is_harmless:
         return False
@@ -136,21 +131,6 @@ def _remember_if_harmless(
     )
     _latest_changes.put(old.id, change)
     return True
-
-
-def _lazy_loads_so_far(
-    findings: Findings,
-    old: HashedVariable,
-    new: HashedVariable,
-    earlier_change: HarmlessChange | None,
-) -> list[LazyLoad]:
-    """Return what this run and earlier ones have loaded into a variable on first use.
-
-    Only one change is remembered for each variable, so it has to include the earlier loads.
-    """
-    functions = findings.definitions.functions
-    loads = find_lazy_loads(old.id.name, old.snapshots, new.snapshots, functions)
-    return _combine_loads(earlier_change.loads, loads) if earlier_change else loads
 
 
 def _has_filled_cache(old: HashedVariable, new: HashedVariable) -> bool:
@@ -169,14 +149,6 @@ def _advice_for(old: HashedVariable, new: HashedVariable) -> str:
         return advice_for_change(old.fingerprint, new.fingerprint)
     option = untracked_option([old.id.name])
     return f"If the variable cannot affect the result, pass {option}"
-
-
-def _combine_loads(earlier: Sequence[LazyLoad], later: Sequence[LazyLoad]) -> list[LazyLoad]:
-    """Return what two changes have loaded lazily, or nothing unless both were lazy loading."""
-    if not earlier or not later:
-        return []
-    loads_by_name = {load.name: load for load in [*later, *earlier]}
-    return list(loads_by_name.values())
 
 
 def _earlier_change(reach: Findings, variable_id: VariableId) -> HarmlessChange | None:

@@ -85,7 +85,14 @@ def reach_of(
     Raises:
         UnhashableVariable: A closure variable cannot be hashed.
     """
+    # For ``rates[country]``, we hash only the selected item if we will know ``country`` when we
+    # derive a call's key. We know only the arguments of the cached function itself.
     is_cached_function = not is_argument and earlier_findings is None
+    if is_cached_function:
+        known_parameters = _declared_parameters(root) - tracking.ignored
+    else:
+        known_parameters = frozenset()
+
     origin = Origin(
         root=root,
         tracking=tracking,
@@ -94,18 +101,9 @@ def reach_of(
         earlier_findings=earlier_findings,
         large_packages=earlier_findings.origin.large_packages if earlier_findings else frozenset(),
         earlier_work=earlier_work,
-        known_parameters=_known_parameters(root, tracking) if is_cached_function else frozenset(),
+        known_parameters=known_parameters,
     )
     return _build_ignoring_harmless_changes(origin)
-
-
-def _known_parameters(cached_function: Any, tracking: Tracking) -> frozenset[str]:
-    """Return the parameters whose values we will know when we derive a call's key.
-
-    For ``rates[country]``, we hash only the selected item if ``country`` is such a parameter. We
-    know only the arguments of the cached function itself.
-    """
-    return _declared_parameters(cached_function) - tracking.ignored
 
 
 def _declared_parameters(function: Any) -> frozenset[str]:
@@ -130,16 +128,11 @@ def fingerprint(value: Any) -> str:
 
     # That hash covers only the names of any functions in the value, so add their code.
     function_digests = {
-        str(name): _hash_function(definition)
+        str(name): reach_of(definition, Tracking(), checkout="", is_argument=True).digest
         for name, definition in hasher.definitions.items()
         if not isinstance(definition, type | ModuleType)
     }
     return digest_of([data_digest, sorted(function_digests.items())]).hex()
-
-
-def _hash_function(function: Any) -> bytes:
-    """Hash a function and everything that it refers to, with the default options."""
-    return reach_of(function, Tracking(), checkout="", is_argument=True).digest
 
 
 class Reach(Findings):
@@ -276,18 +269,15 @@ class Reach(Findings):
                 if self.origin.tracking.is_untracked(qualified_name, variable.name):
                     continue
 
-                digest = self._hash_leniently(module_globals[variable.name])
+                value = module_globals[variable.name]
+                hasher = VariableHasher(
+                    labels=Labels(),
+                    hash_by=self.origin.tracking.hash_by,
+                    checkout=self.origin.checkout,
+                    is_strict=False,  # leave out the parts that cannot be hashed
+                )
+                digest = hasher.digest(value)
                 yield Symbol(SymbolKind.GLOBAL, qualified_name), digest
-
-    def _hash_leniently(self, value: Any) -> bytes:
-        """Hash a value with the function's options, leaving out parts that cannot be hashed."""
-        hasher = VariableHasher(
-            labels=Labels(),
-            hash_by=self.origin.tracking.hash_by,
-            checkout=self.origin.checkout,
-            is_strict=False,
-        )
-        return hasher.digest(value)
 
     @cached_property
     def partly_hashed(self) -> dict[Symbol, HashedVariable]:
@@ -322,27 +312,19 @@ class Reach(Findings):
             old_modules: The ids of the globals of all modules that were loaded before the run.
         """
         lazy_globals = {old for reach in earlier for old in reach.imports.lazy_globals}
-        for variable in self._variables_not_in(earlier):
+        old_ids = {old.id for reach in earlier for old in reach.variables.values()}
+        new_variables = [each for each in self.variables.values() if each.id not in old_ids]
+        for variable in new_variables:
             # The global of a ``lazy import`` is in an old module, but got its value in this run.
             predates_run = variable.id.owner in old_modules and variable.id not in lazy_globals
             if self._may_have_changed(variable, predates_run=predates_run):
                 return False
 
         # Data files and ``depends_on`` values can change at any time, so they are never constants.
-        return not self._adds_files_or_dependencies(earlier)
-
-    def _variables_not_in(self, earlier: Sequence[Reach]) -> list[HashedVariable]:
-        old_ids = {old.id for reach in earlier for old in reach.variables.values()}
-        return [variable for variable in self.variables.values() if variable.id not in old_ids]
-
-    def _adds_files_or_dependencies(self, earlier: Sequence[Reach]) -> bool:
-        """Return whether this reach has a data file or a ``depends_on`` that ``earlier`` lacks."""
         old_paths = {path for reach in earlier for path in reach.files.paths}
         old_dependencies = {dependency for reach in earlier for dependency in reach.dependencies}
-
         data_files = self.files.paths - self.imports.source_files
-        has_new_files = not old_paths.issuperset(data_files)
-        return has_new_files or not old_dependencies.issuperset(self.dependencies)
+        return old_paths.issuperset(data_files) and old_dependencies.issuperset(self.dependencies)
 
     def _may_have_changed(self, variable: HashedVariable, *, predates_run: bool) -> bool:
         """Return whether a variable that was found only after a run may have changed during it.
@@ -418,19 +400,18 @@ class Reach(Findings):
         # Compare names, because the functions may have been redefined since the value was loaded.
         loader_names = {loader.__qualname__ for loader in load.loaders}
         for function in self.definitions.functions:
-            if function.__qualname__ in loader_names:
-                yield self._hash_loader(function, loaded_name=load.name)
+            if function.__qualname__ not in loader_names:
+                continue
 
-    def _hash_loader(self, loader: FunctionType, loaded_name: str) -> bytes:
-        """Hash a function's code and inputs, without the variables that it loads or assigns."""
-        outputs = analyze(loader.__code__).assigned | {loaded_name}
-        options = self.origin.tracking
-        without_outputs = Tracking(
-            untracked=options.untracked | outputs,
-            hash_by=options.hash_by,
-            function_name=options.function_name,
-        )
-        return reach_of(loader, without_outputs, checkout_of(loader), earlier_findings=self).digest
+            outputs = analyze(function.__code__).assigned | {load.name}
+            options = self.origin.tracking
+            without_outputs = Tracking(
+                untracked=options.untracked | outputs,
+                hash_by=options.hash_by,
+                function_name=options.function_name,
+            )
+            checkout = checkout_of(function)
+            yield reach_of(function, without_outputs, checkout, earlier_findings=self).digest
 
 
 # --- building a reach ---------------------------------------------------------------------------
@@ -458,13 +439,7 @@ def _build_reach(origin: Origin, variables_to_revert: frozenset[VariableId]) -> 
     item = origin.single_item
     if item is None:
         return _run_walk(origin, variables_to_revert, Labels())
-    return _hash_single_item(origin, item, variables_to_revert)
 
-
-def _hash_single_item(
-    origin: Origin, item: ArgumentLookup, variables_to_revert: frozenset[VariableId]
-) -> Reach:
-    """Hash an item such as ``RATES["EU"]``, which an argument has selected in a variable."""
     # An item is often just a number, in which there is no code to search for.
     hashed_primitive = _hash_primitive_item(origin, item)
     if hashed_primitive is not None:
@@ -518,16 +493,20 @@ def _hash_primitive_item(origin: Origin, item: ArgumentLookup) -> Reach | None:
     Such values contain no code, so the usual search through them can be skipped. Return None if the
     item needs that search after all.
     """
-    if _needs_special_hashing(item):
+    variable = item.variable.ref
+    is_changed_by_function = bool(item.function_reach.writes.functions_changing.get(variable.name))
+    has_custom_hash_rules = bool(variable.context.tracking.decorator_hash_rules)
+    if is_changed_by_function or has_custom_hash_rules:
         return None
 
-    variable = item.variable.ref
     selection = variable.select(item.variable.lookup_chains, item.arguments)
     if not selection.has_only_small_primitives:
         return None
 
+    # Only the usual search converts a path such as "/home/ann/data" to a form that is the same for
+    # every user.
     texts = [value for value in selection.values if type(value) is str]
-    if _has_user_specific_path(texts, origin.checkout):
+    if any(portable_path(text, origin.checkout) != text for text in texts):
         return None
 
     result = Reach(origin, Labels())
@@ -535,31 +514,13 @@ def _hash_primitive_item(origin: Origin, item: ArgumentLookup) -> Reach | None:
     result.digests_by_symbol[variable.symbol] = result.digest
     result.guards = selection.guards  # these notice if the item changes later
     if texts:
-        _record_possible_file_names(result, texts)
+        # The strings may name files that the function reads.
+        result.files.strings = set(strings_in(texts))
+        # Unlike a variable or an attribute, an item has no name to go with its strings.
+        result.files.variable_strings = {
+            VariableString(None, text) for text in result.files.strings
+        }
     return result
-
-
-def _needs_special_hashing(item: ArgumentLookup) -> bool:
-    """Return whether the function may change an item's variable, or has custom hashing rules."""
-    variable = item.variable.ref
-    is_changed_by_function = bool(item.function_reach.writes.functions_changing.get(variable.name))
-    has_custom_hash_rules = bool(variable.context.tracking.decorator_hash_rules)
-    return is_changed_by_function or has_custom_hash_rules
-
-
-def _has_user_specific_path(texts: list[str], checkout: str) -> bool:
-    """Return whether a string is a path such as "/home/ann/data", which differs between users.
-
-    Only the usual search converts such a path to a form that is the same for every user.
-    """
-    return any(portable_path(text, checkout) != text for text in texts)
-
-
-def _record_possible_file_names(item: Reach, texts: list[str]) -> None:
-    """Keep the strings in an item, because they may name files that the function reads."""
-    item.files.strings = set(strings_in(texts))
-    # Unlike a variable or an attribute, an item has no name to go with its strings.
-    item.files.variable_strings = {VariableString(None, text) for text in item.files.strings}
 
 
 def _merge_copies(

@@ -143,7 +143,9 @@ class Selection:
                 key = selector.key
             elif self._arguments is not None:  # ``[country]``, during a call
                 key = self._arguments[selector.key]
-                self._count_argument_as_key(container=value)
+                if self.arguments_used == 0:
+                    self.indexed_container = value
+                self.arguments_used += 1
             else:  # ``[country]``, before there is a call that supplies ``country``
                 self._stop_at_argument(lookup_chain, steps, container=value)
                 return
@@ -176,11 +178,6 @@ class Selection:
         is_builtin = type(container) in (dict, list, tuple)
         has_hash_by_rule = not is_builtin and isinstance(container, self._hash_by_classes)
         return None if has_hash_by_rule else lookup
-
-    def _count_argument_as_key(self, container: Any) -> None:
-        if self.arguments_used == 0:
-            self.indexed_container = container
-        self.arguments_used += 1
 
     def _watch_for_property(self, cls: type, name: str) -> None:
         """Notice if the user later gives a class a property, which would hide this attribute."""

@@ -139,34 +139,28 @@ class VariableHasher(Hasher):
             if not self._tolerate_error(error, value):
                 raise
             # The value as a whole is unhashable, so hash only its class.
-            return self._fingerprint_class_only(value)
+            self.definitions.clear()
+            self.paths.clear()
+            digest = digest_of(["unseen", self.describe_any_class(type(value))])
+            return Fingerprint(digest, digest)
 
-        # These two fields describe the caches inside the value, such as its cached properties.
-        if fingerprint.hashing_error or fingerprint.cache_entries:
-            self._check_internal_caches(value, fingerprint)
-        return fingerprint._replace(hashing_error="")  # any such error has been dealt with
-
-    def _check_internal_caches(self, value: Any, fingerprint: Fingerprint) -> None:
-        """Handle the caches that were found inside a value, such as its cached properties."""
-        # If a cache cannot be hashed, the base class returns the error instead of raising it.
+        # The value may hold caches, such as its cached properties. If a cache cannot be hashed, the
+        # base class returns the error instead of raising it.
         cache_error = fingerprint.hashing_error
         if cache_error and not self._tolerate_error(TypeError(cache_error), value):
             raise TypeError(cache_error)
-
         if fingerprint.cache_entries:
             # Our quick checks for changes cannot see into those caches, so hash at each call.
             self.needs_rehashing = True
 
-    def _fingerprint_class_only(self, value: Any) -> Fingerprint:
-        self.definitions.clear()
-        self.paths.clear()
-        digest = digest_of(["unseen", self.describe_any_class(type(value))])
-        return Fingerprint(digest, digest)
+        return fingerprint._replace(hashing_error="")  # any such error has been dealt with
 
     def _walk(self, value: Any) -> bytes:
         self._reset()
         cls: type = type(value)
-        self._is_library_callable = callable(value) and _is_third_party_class(cls)
+        self._is_library_callable = (
+            callable(value) and not is_user_code(cls) and not is_stdlib_class(cls)
+        )
         digest = super()._walk(value)
         self._check_size()
         return digest
@@ -294,7 +288,12 @@ class VariableHasher(Hasher):
         if singleton_name:
             return ["imported", singleton_name]
 
-        is_watched = self._try_to_watch_object(value)
+        is_immutable = issubclass(cls, Enum | os.PathLike | StandsFor) and not is_user_code(cls)
+        if is_immutable or self.needs_rehashing:
+            is_watched = True  # it needs no guards
+        else:
+            is_watched = self._watch_attributes(value)
+
         description = super()._describe_object(value, max_depth)
 
         # The base class may put the object off until later. It then returns ["number", n], with the
@@ -316,14 +315,6 @@ class VariableHasher(Hasher):
         # A lock inside another object may show that this object is a connection, so it matters.
         is_inside_possible_connection = self._context.possible_connection is not None
         return not is_inside_possible_connection and _cannot_affect_result(value)
-
-    def _try_to_watch_object(self, value: Any) -> bool:
-        """Add guards for an object if it can change. Return False if no guard would notice that."""
-        cls: Any = type(value)
-        is_immutable = issubclass(cls, Enum | os.PathLike | StandsFor) and not is_user_code(cls)
-        if is_immutable or self.needs_rehashing:
-            return True
-        return self._watch_attributes(value)
 
     def _describe_table(self, name: str, value: Any, max_depth: int) -> Any:
         """Describe an array or a table, whose class is called ``name``, for hashing.
@@ -466,10 +457,6 @@ class UnguardedHasher(VariableHasher):
     def _reset(self) -> None:
         super()._reset()
         self.needs_rehashing = True
-
-
-def _is_third_party_class(cls: type) -> bool:
-    return not is_user_code(cls) and not is_stdlib_class(cls)
 
 
 def _cannot_affect_result(value: Any) -> bool:
