@@ -20,7 +20,7 @@ from tiercluster.memoize.code.origins import is_user_code, module_name
 from tiercluster.memoize.symbols import SymbolKind
 from tiercluster.values.classes import package_of
 
-from .findings import Findings, Origin
+from .findings import Findings
 
 # No result of these depends on a docstring. A gap in this list only causes a needless miss.
 _IGNORE_DOCSTRINGS = frozenset(
@@ -76,12 +76,16 @@ def find_exposed_definitions(findings: Findings) -> list[Any]:
     passed_names = {name for function in functions for name in _passed_names(function.__code__)}
     passed_ids = set(_ids_of_passed_values(findings, passed_names))
 
+    # A library may also get a function that no code passes on by name. It may decorate the
+    # function. Or the function is an argument of the cached call, which may hand it on.
+    origin = findings.origin
     exposed_functions = [
         function
         for function in functions
         if function.__name__ in passed_names
         or id(function) in passed_ids
-        or _may_reach_library_unnamed(function, findings.origin)
+        or _decorator_may_read_docstring(function)
+        or (origin.is_argument and function is origin.root)
     ]
     exposed_classes = [
         cls
@@ -89,16 +93,6 @@ def find_exposed_definitions(findings: Findings) -> list[Any]:
         if id(cls) in passed_ids or _base_may_read_docstring(cls)
     ]
     return [*exposed_functions, *_with_field_types(exposed_classes, findings)]
-
-
-def _may_reach_library_unnamed(function: FunctionType, origin: Origin) -> bool:
-    """Return whether a library may get a function although no code passes it on by name.
-
-    The library may decorate the function. Or the function is an argument of the cached call, which
-    may hand it on.
-    """
-    is_argument = origin.is_argument and function is origin.root
-    return _decorator_may_read_docstring(function) or is_argument
 
 
 def _ids_of_passed_values(findings: Findings, passed_names: Collection[str]) -> Iterator[int]:
@@ -130,7 +124,13 @@ def _with_field_types(classes: list[type], findings: Findings) -> list[type]:
     For ``class Order: item: Item``, a library that builds the JSON schema of ``Order`` also reads
     the docstring of ``Item``.
     """
-    definitions_by_class_id = _definitions_in_fields_and_bases(findings)
+    # Collect the user's code that was found in each class's fields and bases.
+    definitions_by_class_id: dict[object, list[Any]] = {}
+    for symbol, variable in findings.variables.items():
+        # The fields and bases were hashed like a variable of this kind, which the class owns.
+        if symbol.kind is SymbolKind.OTHER:
+            definitions = definitions_by_class_id.setdefault(variable.id.owner, [])
+            definitions.extend(variable.definitions.values())
 
     all_classes = list(classes)
     for cls in all_classes:  # this loop also visits what it appends
@@ -141,16 +141,6 @@ def _with_field_types(classes: list[type], findings: Findings) -> list[type]:
     return all_classes
 
 
-def _definitions_in_fields_and_bases(findings: Findings) -> dict[object, list[Any]]:
-    """Return the user's code that was found in each class's fields and bases, by the class's id."""
-    definitions: dict[object, list[Any]] = {}
-    for symbol, variable in findings.variables.items():
-        # The fields and bases were hashed like a variable of this kind, which the class owns.
-        if symbol.kind is SymbolKind.OTHER:
-            definitions.setdefault(variable.id.owner, []).extend(variable.definitions.values())
-    return definitions
-
-
 @lru_cache(MAX_CODES)
 def _passed_names(code: CodeType) -> frozenset[str]:
     """Return the names of the variables and attributes that code passes on, rather than calls.
@@ -158,15 +148,6 @@ def _passed_names(code: CodeType) -> frozenset[str]:
     In ``run(tools.search)``, ``run`` is called, and ``tools`` only leads to an attribute. So the
     result has only "search".
     """
-    names = _names_passed_in_own_body(code)
-    for constant in code.co_consts:
-        if type(constant) is CodeType:  # a nested function
-            names |= _passed_names(constant)
-    return frozenset(names)
-
-
-def _names_passed_in_own_body(code: CodeType) -> set[str]:
-    """Return the last name of each expression like ``a.b`` that is not called."""
     # Each instruction records where its expression starts in the source. In ``a.b()``, the
     # expressions ``a``, ``a.b`` and ``a.b()`` all start at the same place. So we keep one name for
     # each start: first "a", then "b" in its place, and finally none, because ``b`` is called.
@@ -178,4 +159,9 @@ def _names_passed_in_own_body(code: CodeType) -> set[str]:
             names_by_start[start] = instruction.argval
         elif instruction.opname.startswith("CALL"):
             names_by_start.pop(start, None)
-    return set(names_by_start.values())
+    names = set(names_by_start.values())
+
+    for constant in code.co_consts:
+        if type(constant) is CodeType:  # a nested function
+            names |= _passed_names(constant)
+    return frozenset(names)

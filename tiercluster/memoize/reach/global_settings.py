@@ -184,23 +184,15 @@ def groups_for(libraries: Collection[str], names: AbstractSet[str]) -> list[Sett
         names: The names of the globals and attributes that occur in the code.
     """
     names_and_libraries = {*names, *libraries}
-    return [
-        group
-        for group in _GROUPS
-        if _has_required_name(group, names_and_libraries)
-        and not _has_exempting_name(group, names)
-        and _may_use_library_of(group, libraries)
-    ]
-
-
-def _has_required_name(group: SettingGroup, names: AbstractSet[str]) -> bool:
-    """Return whether code has a name that makes a group matter, as "strftime" does the locale."""
-    return group.names is None or not group.names.isdisjoint(names)
-
-
-def _has_exempting_name(group: SettingGroup, names: AbstractSet[str]) -> bool:
-    """Return whether code has a name that rules a group out, as "subplots" does pyplot's figure."""
-    return not group.unless_names.isdisjoint(names)
+    groups = []
+    for group in _GROUPS:
+        if group.names is not None and group.names.isdisjoint(names_and_libraries):
+            continue  # no name makes the group matter, as "strftime" does the locale
+        if not group.unless_names.isdisjoint(names):
+            continue  # a name rules the group out, as "subplots" does pyplot's figure
+        if _may_use_library_of(group, libraries):
+            groups.append(group)
+    return groups
 
 
 def _may_use_library_of(group: SettingGroup, libraries: Collection[str]) -> bool:
@@ -460,24 +452,17 @@ def _find_pandas_options(config: Any, option_count: int, *, for_display: bool) -
         if is_for_display != for_display:
             continue
 
-        value_dict, key = _locate_pandas_option(config, name)
+        # The value of "display.max_rows" is in ``_global_config["display"]["max_rows"]``.
+        *groups, key = name.split(".")
+        value_dict = vars(config)["_global_config"]
+        for group in groups:
+            value_dict = value_dict[group]
+
         options.names.append(name)
         options.value_dicts.append(value_dict)
         options.keys.append(key)
         options.defaults.append(option.defval)
     return options
-
-
-def _locate_pandas_option(config: Any, name: str) -> tuple[dict[str, Any], str]:
-    """Return the dict in which pandas keeps an option's value, and the option's key in that dict.
-
-    The value of "display.max_rows" is in ``_global_config["display"]["max_rows"]``.
-    """
-    *groups, key = name.split(".")
-    value_dict = vars(config)["_global_config"]
-    for group in groups:
-        value_dict = value_dict[group]
-    return value_dict, key
 
 
 def _read_memory_files(memory: Any) -> Settings:

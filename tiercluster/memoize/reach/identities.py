@@ -109,7 +109,12 @@ class IdentityUse:
         self._guarded_objects: dict[Symbol, _Objects] = {}  # a cache for `objects_by_variable`
 
         self.uses_is_or_id = any(map(_uses_is_or_id, findings.definitions.functions))
-        self.classes_without_eq = _user_classes_without_eq(findings)
+        self.classes_without_eq: set[type] = {
+            cls
+            for variable in findings.variables.values()
+            for cls in variable.fingerprint.classes  # only those that are compared by identity
+            if is_user_code(cls)
+        }
         self.may_matter = self.uses_is_or_id or bool(self.classes_without_eq)
 
     def objects_by_variable(self) -> Iterator[tuple[Symbol, _Objects]]:
@@ -120,16 +125,6 @@ class IdentityUse:
                 self._guarded_objects[symbol] = objects
             if objects.positions_by_id:
                 yield symbol, objects
-
-
-def _user_classes_without_eq(findings: Findings) -> set[type]:
-    """Return the user's classes that are compared by identity, and have objects in a variable."""
-    return {
-        cls
-        for variable in findings.variables.values()
-        for cls in variable.fingerprint.classes  # only those that are compared by identity
-        if is_user_code(cls)
-    }
 
 
 def find_shared_objects(
@@ -148,7 +143,11 @@ def find_shared_objects(
         # These tests work on any object in the arguments, at any depth.
         positions = _Objects(arguments, hash_by).positions_by_id
     else:
-        positions = _positions_of_arguments_without_eq(arguments, uses)
+        # Only the arguments that even ``==`` compares by identity matter.
+        classes_without_eq = {cls for use in uses for cls in use.classes_without_eq}
+        positions = {
+            id(arg): index for index, arg in enumerate(arguments) if type(arg) in classes_without_eq
+        }
     if not positions:
         return []
 
@@ -161,16 +160,6 @@ def find_shared_objects(
     if uses_is_or_id and has_repeated_argument:
         shared.append(argument_positions)
     return shared
-
-
-def _positions_of_arguments_without_eq(
-    arguments: Sequence[Any], uses: Sequence[IdentityUse]
-) -> dict[int, int]:
-    """Return the position, by id, of each argument that even ``==`` compares by identity."""
-    classes_without_eq = {cls for use in uses for cls in use.classes_without_eq}
-    return {
-        id(arg): index for index, arg in enumerate(arguments) if type(arg) in classes_without_eq
-    }
 
 
 def _find_in_variables(

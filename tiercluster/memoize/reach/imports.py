@@ -33,7 +33,7 @@ from importlib.util import find_spec, resolve_name
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
-from tiercluster.memoize.code.bytecode import CodeAnalysis, Import, analyze
+from tiercluster.memoize.code.bytecode import Import, analyze
 from tiercluster.memoize.code.lazy_imports import is_lazy, look_through, read_global
 from tiercluster.memoize.code.libraries import read_or_empty
 from tiercluster.memoize.code.origins import (
@@ -153,39 +153,25 @@ def globals_named_by_script() -> Iterator[tuple[dict[str, Any], str]]:
     name "RATE". It errs on the safe side: any mention of the name in the script is enough.
     """
     script_globals = globals_in(sys.modules.get(SCRIPT))
-    words_in_script = _words_in_source_of(script_globals)
+    source = read_or_empty(file_of(script_globals) or "").decode(errors="replace")
+    words_in_script = set(re.findall(r"\b(?!__)\w+", source))  # except those that begin with "__"
     ids_in_script = {id(value) for value in script_globals.values()}
 
-    for module in _user_modules_except_script():
+    for _, module in sorted(sys.modules.copy().items()):
+        package = user_package_of(module)
+        if not package or package == SCRIPT:
+            continue
+
         namespace = globals_in(module)
         script_imports_module = id(module) in ids_in_script
+        for name in sorted(words_in_script.intersection(namespace)):
+            value = namespace[name]
+            if callable(value) or globals_in(value):
+                continue  # it is code or a module, and not data
 
-        for name, value in _data_globals(namespace, among=words_in_script):
             script_imports_name = name in script_globals and script_globals[name] is value
             if script_imports_module or script_imports_name:
                 yield namespace, name
-
-
-def _data_globals(namespace: dict[str, Any], among: set[str]) -> Iterator[tuple[str, Any]]:
-    """Yield the name and value of each of these globals that is neither code nor a module."""
-    for name in sorted(among.intersection(namespace)):
-        value = namespace[name]
-        if not callable(value) and not globals_in(value):
-            yield name, value
-
-
-def _words_in_source_of(namespace: dict[str, Any]) -> set[str]:
-    """Return the words in a module's source file, except those that begin with two underscores."""
-    source = read_or_empty(file_of(namespace) or "").decode(errors="replace")
-    return set(re.findall(r"\b(?!__)\w+", source))
-
-
-def _user_modules_except_script() -> Iterator[ModuleType]:
-    """Yield the user's loaded modules other than the main script, in the order of their names."""
-    for _, module in sorted(sys.modules.copy().items()):
-        package = user_package_of(module)
-        if package and package != SCRIPT:
-            yield module
 
 
 # --- importing ahead of the call ------------------------------------------------------------------
@@ -205,7 +191,14 @@ def import_ahead(function: Any, is_untracked: Callable[..., bool]) -> None:
 
 def may_affect_later_imports(function: FunctionType) -> bool:
     """Return whether a function may change what later imports give, as by changing `sys.path`."""
-    local_values = _guess_local_values(function)
+    # Find what the local names refer to, as far as that is known without importing.
+    local_values = closure_of(function)
+    for statement in analyze(function.__code__).imports:
+        # Take the ``b`` of ``from a import b`` if it is loaded, or else a stand-in for a module.
+        namespace = globals_in(_module_bound_by(statement.module, statement))
+        imported_name = "".join(statement.attribute_path)  # empty for a plain ``import module``
+        local_values[statement.variable] = namespace.get(imported_name, _UNKNOWN_MODULE)
+
     for use in analyze(function.__code__).uses:
         variables = function.__globals__ if use.is_global else local_values
         if _may_affect_imports(_value_or_unknown_module(variables, use.name), use):
@@ -213,25 +206,10 @@ def may_affect_later_imports(function: FunctionType) -> bool:
     return False
 
 
-def _guess_local_values(function: FunctionType) -> dict[str, Any]:
-    """Return what a function's local names refer to, as far as that is known without importing."""
-    local_values = closure_of(function)
-    for statement in analyze(function.__code__).imports:
-        local_values[statement.variable] = _guess_imported_value(statement)
-    return local_values
-
-
 def _value_or_unknown_module(variables: dict[str, Any], name: str) -> Any:
     """Return a variable's value, or a stand-in for a module if it is a pending lazy import."""
     value = read_global(variables, name)
     return _UNKNOWN_MODULE if is_lazy(value) else value
-
-
-def _guess_imported_value(statement: Import) -> Any:
-    """Return the ``b`` of ``from a import b`` if it is loaded, or else a stand-in for a module."""
-    namespace = globals_in(_module_bound_by(statement.module, statement))
-    imported_name = "".join(statement.attribute_path)  # empty for a plain ``import module``
-    return namespace.get(imported_name, _UNKNOWN_MODULE)
 
 
 class _StopImporting(Exception):
@@ -282,7 +260,11 @@ class _EarlyImporter:
             is_always_called: Whether every call of the cached function gets to this function. If
                 not, nothing is imported.
         """
-        analysis = self._analyze_within_limit(function)
+        if self._instructions_searched > MAX_SEARCHED:
+            raise _StopImporting
+        analysis = analyze(function.__code__)
+        self._instructions_searched += analysis.size
+
         local_values = closure_of(function)  # each import adds a name
 
         for event, is_unconditional in analysis.events:
@@ -293,22 +275,10 @@ class _EarlyImporter:
                 )
             else:  # a use of a variable, which may lead to a helper with imports of its own
                 variables = function.__globals__ if event.is_global else local_values
-                value = self._read_variable(variables, event.name, always_happens=always_happens)
+                if always_happens:
+                    self._resolve_if_lazy(variables, event.name)
+                value = _value_or_unknown_module(variables, event.name)
                 self._search_use(event, value, remaining_depth, always_happens=always_happens)
-
-    def _analyze_within_limit(self, function: FunctionType) -> CodeAnalysis:
-        """Analyze a function's bytecode, or end the search if it has covered too much code."""
-        if self._instructions_searched > MAX_SEARCHED:
-            raise _StopImporting
-        analysis = analyze(function.__code__)
-        self._instructions_searched += analysis.size
-        return analysis
-
-    def _read_variable(self, variables: dict[str, Any], name: str, *, always_happens: bool) -> Any:
-        """Return a variable's value, after running its ``lazy import`` if every call would."""
-        if always_happens:
-            self._resolve_if_lazy(variables, name)
-        return _value_or_unknown_module(variables, name)
 
     def _resolve_if_lazy(self, namespace: dict[str, Any], name: str) -> None:
         """Carry out the ``lazy import`` of a global that every call uses, as that use would."""
@@ -350,21 +320,14 @@ class _EarlyImporter:
             name = absolute_name(statement, namespace)  # the statement may be a relative import
             is_excluded = self._is_untracked(f"{name}.{statement.variable}", statement.variable)
             may_import = always_happens and not is_excluded
-            if may_import:
-                _import_if_user_module(name, statement)
+            if may_import and is_user_package(name.partition(".")[0]):
+                imported_names = statement.attribute_path if statement.is_from else ()
+                __import__(name, fromlist=imported_names)
         except Exception:  # noqa: BLE001 - the user's module may raise anything
             return None  # The function will get the same error when it runs.
 
         module = _module_bound_by(name, statement)
         return _follow_attributes(module, statement.attribute_path, load_lazy_modules=may_import)
-
-
-def _import_if_user_module(name: str, statement: Import) -> None:
-    """Run an import statement, given its module's absolute name, if that module is the user's."""
-    package = name.partition(".")[0]
-    if is_user_package(package):
-        imported_names = statement.attribute_path if statement.is_from else ()
-        __import__(name, fromlist=imported_names)
 
 
 def _module_bound_by(name: str, statement: Import) -> ModuleType | None:

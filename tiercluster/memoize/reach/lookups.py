@@ -73,7 +73,8 @@ def find_plain_lookup(value: Any, selector: Selector) -> PlainLookup | None:
 
     # ``value[key]`` and ``value.get(key)`` are safe if the class has inherited them from `dict`, or
     # if its method only forwards the lookup, as in ``return self.table[key]``.
-    if _inherits_from_dict(cls, _METHODS[selector.lookup]):
+    method = _METHODS[selector.lookup]
+    if _class_member(cls, method) is vars(dict)[method]:
         runs_code_if_missing = hasattr(cls, "__missing__")  # as a `defaultdict` does
         return PlainLookup(dict.get, is_plain_if_missing=not runs_code_if_missing)
     return _find_forwarded_lookup(cls, selector.lookup)
@@ -137,10 +138,6 @@ def _class_member(cls: type, name: str) -> Any:
     return next((vars(base)[name] for base in cls.__mro__ if name in vars(base)), None)
 
 
-def _inherits_from_dict(cls: type, method: str) -> bool:
-    return _class_member(cls, method) is vars(dict)[method]
-
-
 def _is_stored_attribute(value: Any, name: str) -> bool:
     """Return whether the object itself holds the attribute, in its dict, a slot or a tuple."""
     cls: type = type(value)
@@ -190,7 +187,10 @@ def _find_forwarded_lookup(cls: type, lookup: Lookup) -> PlainLookup | None:
 @lru_cache(MAX_CODES)
 def _forwarding_target(code: CodeType) -> str | None:
     """Return "table" if a method begins with ``return self.table[key]``, even inside ``try``."""
-    match _first_instructions(code, count=5):
+    # The instructions before the first load only set up the function or a ``try``.
+    body = dropwhile(lambda op: not op.name.startswith("LOAD"), instructions_of(code))
+    first_instructions: list[tuple[str, Any]] = [(op.name, op.argument) for op in islice(body, 5)]
+    match first_instructions:
         case [
             ("LOAD_FAST", instance),
             ("LOAD_ATTR", str(table_name)),
@@ -200,15 +200,6 @@ def _forwarding_target(code: CodeType) -> str | None:
         ] if (instance, key) == code.co_varnames[:2]:
             return table_name
     return None
-
-
-def _first_instructions(code: CodeType, count: int) -> list[tuple[str, Any]]:
-    """Return the name and argument of a function's first instructions, from its first load on.
-
-    The instructions before that only set up the function or a ``try``.
-    """
-    body = dropwhile(lambda op: not op.name.startswith("LOAD"), instructions_of(code))
-    return [(instruction.name, instruction.argument) for instruction in islice(body, count)]
 
 
 def _get_from_table(table_name: str, is_attribute: bool, value: Any, key: Any, default: Any) -> Any:

@@ -106,19 +106,12 @@ def is_generated_member(cls: type, name: str, member: Any) -> bool:
         return True  # `declared_fields` covers these
 
     if _is_special_name(name):
-        return _is_generated_special_member(name, member)
+        # The user may have written it, or a decorator such as ``@dataclass`` may have generated it.
+        function = _function_inside(member)
+        if function is None:  # data, such as ``__dataclass_fields__``
+            return name.startswith(("__pydantic", "__dataclass", "__attrs"))
+        return _is_compiled_by_library(function) or not is_user_code(function)
     return issubclass(cls, tuple) and name in ("_make", "_replace", "_asdict")
-
-
-def _is_generated_special_member(name: str, member: Any) -> bool:
-    """Return whether a member such as ``__init__`` was generated, and not written by the user.
-
-    For example, ``@dataclass`` generates the ``__init__`` and ``__eq__`` of a class.
-    """
-    function = _function_inside(member)
-    if function is None:  # data, such as ``__dataclass_fields__``
-        return name.startswith(("__pydantic", "__dataclass", "__attrs"))
-    return _is_compiled_by_library(function) or not is_user_code(function)
 
 
 def _function_inside(member: Any) -> FunctionType | None:
@@ -173,7 +166,11 @@ def unwrap_descriptor(member: Any) -> Any:
         return cls, unwrap_descriptor(member.__func__)
 
     if issubclass(cls, property | DynamicClassAttribute):
-        own_attributes = _attributes_of_property(member)
+        # False stands for "no attributes" in cache keys, so it must stay as it is.
+        own_attributes: Any = False
+        if is_user_code(cls):  # a subclass of the user's
+            # Editing a docstring must not change the key.
+            own_attributes = attributes(member) | {"__doc__": None}
         return cls, member.fget, member.fset, member.fdel, own_attributes
 
     # Django has its own `cached_property`, so compare the name of the class.
@@ -188,13 +185,6 @@ def unwrap_descriptor(member: Any) -> Any:
         return cls, {for_type: unwrap_descriptor(overload) for for_type, overload in overloads}
 
     return member
-
-
-def _attributes_of_property(member: Any) -> Any:
-    """Return the attributes to hash of a property, whose class may be a subclass of the user's."""
-    if not is_user_code(type(member)):
-        return False  # this stands for "no attributes" in cache keys, so it must stay as it is
-    return attributes(member) | {"__doc__": None}  # editing a docstring must not change the key
 
 
 def _wraps_function(member: Any) -> bool:
@@ -226,30 +216,19 @@ def declared_fields(cls: type) -> list[Any]:
     fields: list[Any] = [(name, type_structure(hint)) for name, hint in annotations_of(cls).items()]
     if issubclass(cls, Enum):
         fields += _enum_members(cls)
-    if _is_named_tuple(cls):
-        fields.append(_named_tuple_defaults(cls))
-    if _is_dataclass(cls):
-        fields += _dataclass_fields(cls)
-    return fields + _pydantic_fields(cls) + _attrs_fields(cls)
 
+    is_named_tuple = issubclass(cls, tuple) and "_fields" in vars(cls)
+    if is_named_tuple:
+        # Read the defaults from ``__new__``, where older code assigns them after the definition.
+        fields.append(getattr(cls.__new__, "__defaults__", None))
 
-def _is_named_tuple(cls: type) -> bool:
-    return issubclass(cls, tuple) and "_fields" in vars(cls)
+    if "__dataclass_params__" in vars(cls):  # the class itself is a dataclass, not only a base
+        fields.append(repr(vars(cls)["__dataclass_params__"]))
+        fields += map(_options_of_field, dataclasses.fields(cls))
 
-
-def _named_tuple_defaults(cls: type) -> Any:
-    """Read the defaults from ``__new__``, where older code assigns them after the definition."""
-    return getattr(cls.__new__, "__defaults__", None)
-
-
-def _is_dataclass(cls: type) -> bool:
-    """Return whether a class itself, and not only one of its bases, is a dataclass."""
-    return "__dataclass_params__" in vars(cls)
-
-
-def _attrs_fields(cls: type) -> list[Any]:
-    """Describe the fields of an attrs class, if it is one."""
-    return [attributes(field) for field in vars(cls).get("__attrs_attrs__", ())]
+    fields += _pydantic_fields(cls)
+    fields += [attributes(field) for field in vars(cls).get("__attrs_attrs__", ())]
+    return fields
 
 
 def _finish_pydantic_model(cls: Any) -> None:
@@ -266,12 +245,6 @@ def _enum_members(cls: type[Enum]) -> list[Any]:
         extras = {key: value for key, value in vars(member).items() if not key.endswith("_")}
         members.append((name, member._value_, extras))
     return members
-
-
-def _dataclass_fields(cls: type) -> list[Any]:
-    """Describe the options of a dataclass and of each of its fields."""
-    class_options = repr(vars(cls)["__dataclass_params__"])
-    return [class_options, *map(_options_of_field, dataclasses.fields(cls))]
 
 
 def _options_of_field(field: dataclasses.Field[Any]) -> dict[str, Any]:

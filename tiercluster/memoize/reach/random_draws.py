@@ -72,7 +72,11 @@ def random_use_in(functions: Sequence[FunctionType]) -> RandomUse:
     random_use = RandomUse(draws=[], pausing_generators=set(), state_reads=[])
     for function in functions:
         code = function.__code__
-        for use, full_name, generator in _generator_uses(function):
+        for use, full_name in _library_uses_with_names(function):
+            generator = _generator_behind(full_name)
+            if generator is None:
+                continue
+
             if _READS_STATE().fullmatch(full_name):  # such as "random.getstate"
                 random_use.state_reads.append(Draw(generator, code))
             if not _DRAWING_FUNCTION().fullmatch(full_name):
@@ -83,22 +87,6 @@ def random_use_in(functions: Sequence[FunctionType]) -> RandomUse:
             else:
                 random_use.draws.append(Draw(generator, code))
     return random_use
-
-
-class _GeneratorUse(NamedTuple):
-    """A use of a function such as "numpy.random.rand", whose generator is "numpy.random"."""
-
-    use: Use
-    full_name: str
-    generator: str
-
-
-def _generator_uses(function: FunctionType) -> Iterator[_GeneratorUse]:
-    """Yield each place where a function uses a module that has a global random generator."""
-    for use, full_name in _library_uses_with_names(function):
-        generator = _generator_behind(full_name)
-        if generator is not None:
-            yield _GeneratorUse(use, full_name, generator)
 
 
 def generators_seeded_first(function: Any) -> set[str]:
@@ -113,8 +101,8 @@ def generators_seeded_first(function: Any) -> set[str]:
             break  # We cannot tell what this call does, so it may take a number.
 
         generators = _generators_seeded_by(full_name)
-        if not generators and _may_take_number(full_name):
-            break
+        if not generators and not _TAKES_NO_NUMBER().fullmatch(full_name):
+            break  # Any function of a library may take a number, unless it is known not to.
         seeded.update(generators)
     return seeded
 
@@ -129,11 +117,6 @@ def _generators_seeded_by(function_name: str) -> Collection[str]:
     if _SEEDS_ALL_GENERATORS().fullmatch(function_name):  # such as "lightning.seed_everything"
         return RANDOM_MODULES
     return []
-
-
-def _may_take_number(function_name: str) -> bool:
-    """Return True for any function of a library, except harmless ones such as "logging.info"."""
-    return not _TAKES_NO_NUMBER().fullmatch(function_name)
 
 
 def _certain_library_calls(function: Any, remaining_depth: int) -> Iterator[str | None]:
@@ -157,29 +140,17 @@ def _certain_library_calls(function: Any, remaining_depth: int) -> Iterator[str 
             # In ``seed(randint(0, 9))``, ``seed`` is named first, but ``randint`` runs first.
             is_certain = always_runs and not _has_draw_in_statement(use, function, library_names)
             yield library_names[use] if is_certain else None
-        else:
-            yield from _library_calls_through(
-                use, function, remaining_depth, always_runs=always_runs
-            )
+            continue
 
-
-def _library_calls_through(
-    use: Use, function: FunctionType, remaining_depth: int, *, always_runs: bool
-) -> Iterator[str | None]:
-    """Yield the library functions that are certain to run if a function uses one of its variables.
-
-    If the variable is a helper of the user's that is always called, these are the helper's own
-    calls. For any other call we yield None, because we cannot tell what it does. Reading plain data
-    yields nothing.
-    """
-    global_value = read_global(function.__globals__, use.name) if use.is_global else None
-    callee = static_attribute(global_value, use.attribute_path)
-    may_call_method_of_local = bool(use.attribute_path) and not use.is_global  # ``model.fit``
-
-    if always_runs and _is_user_function(callee):
-        yield from _certain_library_calls(innermost(callee), remaining_depth - 1)
-    elif callable(callee) or may_call_method_of_local:
-        yield None
+        # Follow a helper of the user's that is always called. We cannot tell what any other call
+        # does. Reading plain data yields nothing.
+        global_value = read_global(function.__globals__, use.name) if use.is_global else None
+        callee = static_attribute(global_value, use.attribute_path)
+        may_call_method_of_local = bool(use.attribute_path) and not use.is_global  # ``model.fit``
+        if always_runs and _is_user_function(callee):
+            yield from _certain_library_calls(innermost(callee), remaining_depth - 1)
+        elif callable(callee) or may_call_method_of_local:
+            yield None
 
 
 def _has_draw_in_statement(

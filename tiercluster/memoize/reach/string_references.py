@@ -155,7 +155,11 @@ def duckdb_tables_read_by(texts: Collection[str], identifiers: Collection[str]) 
         return set()
 
     tables_read = {table for text in texts for table in _tables_read_in(text)}
-    tables_created = {table for text in texts for table in _tables_created_in(text)}
+
+    # The pattern has one group for "with sales as ...", and one for "create table sales".
+    matches = [groups for text in texts for groups in _SQL_CREATED_TABLE.findall(text)]
+    tables_created = {table for groups in matches for table in groups}
+
     possibly_registered = set(texts)  # any string may be the name in ``register("sales", frame)``
     return tables_read - tables_created - possibly_registered
 
@@ -167,12 +171,6 @@ def _tables_read_in(text: str) -> list[str]:
     # Blank out strings, comments and other places where "from" does not name a table.
     query = _SQL_WITHOUT_TABLES.sub("()", text)
     return _SQL_FIRST_TABLE.findall(query)
-
-
-def _tables_created_in(text: str) -> list[str]:
-    """Return the tables that SQL defines, as in "with sales as ..." or "create table sales"."""
-    # The pattern has one group for each of those two forms.
-    return [table for groups in _SQL_CREATED_TABLE.findall(text) for table in groups]
 
 
 # --- the libraries that a function uses ---------------------------------------------------------
@@ -195,7 +193,15 @@ def library_uses(function: FunctionType) -> Iterator[tuple[Use, str]]:
     ``from random import choice``, the use ``choice(items)`` gets "random.choice".
     """
     analysis = analyze(function.__code__)
-    library_names_by_local = _library_names_of_locals(function, analysis.imports)
+
+    # Find what each closure variable and each imported local refers to.
+    library_names_by_local = {
+        name: _library_name_of(value) for name, value in closure_of(function).items()
+    }
+    for statement in analysis.imports:
+        # ``import a.b`` assigns the package ``a``.
+        module = statement.module if statement.is_from else statement.module.partition(".")[0]
+        library_names_by_local[statement.variable] = ".".join([module, *statement.attribute_path])
 
     for use in analysis.uses:
         if use.is_global:
@@ -216,18 +222,6 @@ def _library_name_of_global(namespace: dict[str, Any], name: str) -> str | None:
     return full_name
 
 
-def _library_names_of_locals(
-    function: FunctionType, imports: Iterable[Import]
-) -> dict[str, str | None]:
-    """Return the full name of what each closure variable and each imported local refers to."""
-    full_names = {name: _library_name_of(value) for name, value in closure_of(function).items()}
-    for statement in imports:
-        # ``import a.b`` assigns the package ``a``.
-        module = statement.module if statement.is_from else statement.module.partition(".")[0]
-        full_names[statement.variable] = ".".join([module, *statement.attribute_path])
-    return full_names
-
-
 def _library_name_of(value: Any) -> str | None:
     """Return the full name of a library's module or callable, such as "numpy" or "random.choice".
 
@@ -242,29 +236,18 @@ def _library_name_of(value: Any) -> str | None:
 
     if not callable(value) or is_proxy(type(value)):
         return None
-    return _full_name_of_callable(value)
 
-
-def _full_name_of_callable(value: Any) -> str:
-    """Return a callable's name with its module, such as "random.choice"."""
     name = str(peek_attribute(value, "__name__"))
 
-    random_module = _random_module_holding(value, name)
-    if random_module:
-        return f"{random_module}.{name}"
+    # `random.choice` is really a method of a hidden generator.
+    for module in RANDOM_MODULES:
+        if globals_in(sys.modules.get(module)).get(name) is value:
+            return f"{module}.{name}"
 
     if type(value) is MethodType:
         # A method such as ``my_generator.choice`` must not be mistaken for `random.choice`.
         return f"{_NO_MODULE}.{name}"
     return f"{peek_attribute(value, '__module__')}.{name}"
-
-
-def _random_module_holding(value: Any, name: str) -> str | None:
-    """Return "random" for `random.choice`, which is really a method of a hidden generator."""
-    for module in RANDOM_MODULES:
-        if globals_in(sys.modules.get(module)).get(name) is value:
-            return module
-    return None
 
 
 # --- quoted annotations -------------------------------------------------------------------------

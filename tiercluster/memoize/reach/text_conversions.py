@@ -143,7 +143,10 @@ class _Conversions:
 
     def _is_scalar_local(self, name: str, pending: Collection[str]) -> bool:
         stores = [i for i, op in enumerate(self._instructions) if op.matches("STORE_FAST", name)]
-        is_parameter = name in self._code.co_varnames[: self._count_parameters()]
+        code = self._code
+        variadic_count = (code.co_flags & (CO_VARARGS | CO_VARKEYWORDS)).bit_count()
+        parameter_count = code.co_argcount + code.co_kwonlyargcount + variadic_count
+        is_parameter = name in code.co_varnames[:parameter_count]
         if is_parameter or not stores:
             return False
 
@@ -153,11 +156,6 @@ class _Conversions:
         # A comprehension puts its variable's earlier value back, both at its end and on an error.
         comprehensions = sum(op.matches("LOAD_FAST_AND_CLEAR", name) for op in self._instructions)
         return len(other_stores) == 2 * comprehensions
-
-    def _count_parameters(self) -> int:
-        code = self._code
-        variadic = (code.co_flags & (CO_VARARGS | CO_VARKEYWORDS)).bit_count()
-        return code.co_argcount + code.co_kwonlyargcount + variadic
 
     def _stores_scalar(self, index: int, pending: Collection[str]) -> bool:
         if self._instructions[index - 1].name != "FOR_ITER":

@@ -113,31 +113,23 @@ def _uses_of_self(method: Any) -> list[Use] | None:
 
     Return None if the method may affect anything other than its own object.
     """
-    if type(method) is not FunctionType or not _may_be_self_contained(method):
+    if type(method) is not FunctionType:
+        return None
+    has_self = method.__code__.co_argcount > 0
+    if not has_self or method.__closure__ or _may_pass_data_to_caller(method.__code__):
         return None
 
     self_name = method.__code__.co_varnames[0]
     uses_of_self = []
     for use in analyze(method.__code__).uses:
-        if _stays_within_object(use, self_name):
+        # ``self.log.append`` touches only the object's own data. A longer chain, such as
+        # ``self.owner.log.append``, may change some other object.
+        stays_within_object = use.name == self_name and len(use.attribute_path) <= 2
+        if stays_within_object:
             uses_of_self.append(use)
         elif not _is_harmless(use, method):
             return None
     return uses_of_self
-
-
-def _may_be_self_contained(method: FunctionType) -> bool:
-    """Return whether a method takes ``self``, has no closure, and gives its caller nothing."""
-    has_self = method.__code__.co_argcount > 0
-    return has_self and not method.__closure__ and not _may_pass_data_to_caller(method.__code__)
-
-
-def _stays_within_object(use: Use, self_name: str) -> bool:
-    """Return whether a use touches only the object's own data, as ``self.log.append`` does.
-
-    A longer chain, such as ``self.owner.log.append``, may change some other object.
-    """
-    return use.name == self_name and len(use.attribute_path) <= 2
 
 
 def _is_harmless(use: Use, method: FunctionType) -> bool:
@@ -147,16 +139,11 @@ def _is_harmless(use: Use, method: FunctionType) -> bool:
         return not use.is_global and not use.assigned_part
     if use.is_global:
         return _is_harmless_global(read_global(method.__globals__, use.name, MISSING), use)
-    return not _may_change_local(use, method.__code__)
 
-
-def _may_change_local(use: Use, code: CodeType) -> bool:
-    """Return whether a use calls a method of a local variable, as ``usage.clear()`` does.
-
-    ``usage.tokens``, ``usage[key]`` and ``usage.get(key)`` only read the variable.
-    """
+    # Calling a method of a local variable, as in ``usage.clear()``, may change it.
+    # ``usage.tokens``, ``usage[key]`` and ``usage.get(key)`` only read the variable.
     members_used = set(use.attribute_path) - {SUBSCRIPT, "get"}
-    return not members_used.isdisjoint(_called_methods(code))
+    return members_used.isdisjoint(_called_methods(method.__code__))
 
 
 def _is_harmless_global(value: Any, use: Use) -> bool:

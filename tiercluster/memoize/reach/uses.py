@@ -84,25 +84,20 @@ def leads_to_program_input(module: Any, path: Sequence[str], guards: Guards) -> 
         return path[0] == "argv"
 
     name = path[0]
-    _watch_for_patch(module, name, guards)
-    attribute: Any = globals_in(module).get(name)
+    namespace = globals_in(module)
+    attribute: Any = namespace.get(name)
+
+    # Notice if a library's function or class is replaced. But we patch `os` and `os.path` ourselves
+    # during each run, to see which files it reads.
+    if module not in (os, os.path) and callable(attribute):
+        guards.expect(partial(namespace.get, name), attribute)
+
     if _is_user_patch(attribute):
         return True
 
     if issubclass(type(attribute), ModuleType | type):
         return leads_to_program_input(attribute, path[1:], guards)
     return is_proxy(type(attribute))  # such as ``flask.request``
-
-
-def _watch_for_patch(module: ModuleType, name: str, guards: Guards) -> None:
-    """Add a check that notices if a library's function or class is replaced."""
-    if module in (os, os.path):
-        return  # we patch these ourselves during each run, to see which files it reads
-
-    namespace = globals_in(module)
-    attribute = namespace.get(name)
-    if callable(attribute):
-        guards.expect(partial(namespace.get, name), attribute)
 
 
 def _is_user_patch(attribute: Any) -> bool:
@@ -135,26 +130,17 @@ def input_attributes_of(value: Any, use: Use) -> list[str]:
     runs its initializer in each worker.
     """
     names = []
-    if _may_iterate_progress_bar(value, use):
+
+    # The use may be ``for x in bar``, as opposed to ``bar.update()``.
+    if not use.attribute_path and derives_from(type(value), "tqdm.std:tqdm"):
         names.append("iterable")
-    if _is_pool(value):
-        names += _initializer_attributes_of(value)
+
+    # A pool keeps its initializer, and the arguments for that, in one of two ways.
+    if any(derives_from(type(value), pool_class) for pool_class in _POOL_CLASSES):
+        has_worker_context = static_attribute(value, (_WORKER_CONTEXT,)) is not MISSING
+        names += [_WORKER_CONTEXT] if has_worker_context else ["_initializer", "_initargs"]
+
     return names
-
-
-def _may_iterate_progress_bar(value: Any, use: Use) -> bool:
-    """Return whether a use may be ``for x in bar``, as opposed to ``bar.update()``."""
-    return not use.attribute_path and derives_from(type(value), "tqdm.std:tqdm")
-
-
-def _is_pool(value: Any) -> bool:
-    return any(derives_from(type(value), pool_class) for pool_class in _POOL_CLASSES)
-
-
-def _initializer_attributes_of(pool: Any) -> list[str]:
-    """Return the attributes in which a pool keeps its initializer, and the arguments for that."""
-    has_worker_context = static_attribute(pool, (_WORKER_CONTEXT,)) is not MISSING
-    return [_WORKER_CONTEXT] if has_worker_context else ["_initializer", "_initargs"]
 
 
 # --- computed names -----------------------------------------------------------------------------
@@ -198,11 +184,6 @@ def is_write_only(value: Any, use: Use) -> bool:
         return False
 
     # On anything but a built-in container, a method such as ``append`` may do more than write.
-    return _calls_method_of_container(value, use)
-
-
-def _calls_method_of_container(value: Any, use: Use) -> bool:
-    """Return whether a built-in container receives a call such as ``stats.calls.append(x)``."""
     path_to_receiver = use.attribute_path[:-1]
     if path_to_receiver == (SUBSCRIPT,) and type(value) in (dict, defaultdict):
         # In ``calls[name].append(x)``, any value of the dict may be the receiver.
@@ -218,18 +199,11 @@ def may_change(value: Any, use: Use) -> bool:
         return True
     if not use.attribute_path:  # ``model(x)`` or ``train(model)``
         return _may_change_when_called_or_passed(value)
-    if _only_reads_container(value, use.attribute_path):
-        return False
-    return _may_call_method(value, use.attribute_path)
 
+    path = use.attribute_path
+    if type(value) in CONTAINERS and path[-1] in (SUBSCRIPT, *_READ_ONLY_METHODS):
+        return False  # indexing or a method like ``get`` only reads a built-in container
 
-def _only_reads_container(value: Any, path: Sequence[str]) -> bool:
-    """Return whether a use of a built-in container ends in indexing or a method like ``get``."""
-    return type(value) in CONTAINERS and path[-1] in (SUBSCRIPT, *_READ_ONLY_METHODS)
-
-
-def _may_call_method(value: Any, path: Sequence[str]) -> bool:
-    """Return whether a chain of attributes and items may run a method or a property."""
     # In ``models[name].fit``, the class of the item is unknown, so ``fit`` may be a method.
     uses_member_of_item = SUBSCRIPT in path and path[-1] != SUBSCRIPT
     return uses_member_of_item or _passes_through_method(value, path)
