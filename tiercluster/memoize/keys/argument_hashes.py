@@ -258,20 +258,6 @@ class ArgumentHasher:
         if not arguments:
             return
 
-        self._raise_if_modified(arguments)
-
-        # The run may have filled caches inside the arguments, such as a `cached_property`. Remember
-        # that, so that the next call with the same objects gets the same key.
-        for argument in arguments:
-            remember_fills(argument.before, argument.after)
-
-        # Keep the attributes that were loaded on first use, since their files may change later.
-        call.lazily_loaded_attributes = [
-            load for argument in arguments for load in lazy_loads_in(argument.after)
-        ]
-
-    def _raise_if_modified(self, arguments: Sequence[_RehashedArgument]) -> None:
-        """Warn and raise `ChangedArgument` if the function has modified any of its arguments."""
         # Reading a cached property is harmless, but assigning to it is a change.
         code = getattr(innermost(self._settings.function), "__code__", None)
         assigned_attributes = analyze(code).assigned if code else ()
@@ -282,6 +268,16 @@ class ArgumentHasher:
                 advice_by_name[name] = advice_for_change(before, after)
         if advice_by_name:
             raise self._report_changed(advice_by_name)
+
+        # The run may have filled caches inside the arguments, such as a `cached_property`. Remember
+        # that, so that the next call with the same objects gets the same key.
+        for argument in arguments:
+            remember_fills(argument.before, argument.after)
+
+        # Keep the attributes that were loaded on first use, since their files may change later.
+        call.lazily_loaded_attributes = [
+            load for argument in arguments for load in lazy_loads_in(argument.after)
+        ]
 
     def find_streams_read(self, call: Call, *, is_batch: bool) -> tuple[bytes, ...]:
         """Return the number and the new position of each in-memory stream that a run has moved.

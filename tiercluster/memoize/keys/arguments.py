@@ -90,7 +90,10 @@ def _is_class_method(cached: Any, owner: str, name: str) -> bool:
     if owner.endswith("<locals>"):  # it is defined in a function, not in a class
         return False
 
-    member = _find_raw_member(cached.__module__, f"{owner}.{name}")
+    # Look up a name such as "Model.load" without running descriptors.
+    member: Any = sys.modules.get(cached.__module__)
+    for attribute in f"{owner}.{name}".split("."):
+        member = inspect.getattr_static(member, attribute, None)
     if member is not None:
         return isinstance(member, classmethod) and member.__func__ is cached
 
@@ -98,14 +101,6 @@ def _is_class_method(cached: Any, owner: str, name: str) -> bool:
     parameter_names = signature_of(cached, follow_wrapped=True).parameters
     first_parameter = next(iter(parameter_names), None)
     return first_parameter == "cls"
-
-
-def _find_raw_member(module_name: str, qualified_name: str) -> Any:
-    """Look up a name such as "Model.load" without running descriptors. None if it is missing."""
-    member: Any = sys.modules.get(module_name)
-    for attribute in qualified_name.split("."):
-        member = inspect.getattr_static(member, attribute, None)
-    return member
 
 
 class Parameters:
@@ -145,10 +140,8 @@ class Parameters:
         self._are_args_shifted = _has_shifting_wrapper(function)
 
         self.names = {*self._wrapper_signature.parameters, *self._wrapped_signature.parameters}
-        self._check_ignored_names()
 
-    def _check_ignored_names(self) -> None:
-        """Reject a misspelled name in ``ignore``, unless the function takes ``**kwargs``."""
+        # Reject a misspelled name in ``ignore``, unless the function takes ``**kwargs``.
         unknown_names = set(self._ignored) - self.names
         parameters = self._wrapped_signature.parameters.values()
         takes_any_keyword = any(each.kind is Parameter.VAR_KEYWORD for each in parameters)
@@ -177,9 +170,17 @@ class Parameters:
         else:
             arguments = self._bind_arguments(args, kwargs)
 
-        if self._ignored:
-            return self._without_ignored(arguments)
-        return arguments
+        if not self._ignored:
+            return arguments
+
+        kept = []
+        for argument in arguments:
+            if argument.name not in self._ignored:
+                kept.append(argument)
+            elif argument.name == "self":
+                # The class stays in the key, because the method may call any code of that class.
+                kept.append(argument._replace(value=ClassOf(type(argument.value))))
+        return kept
 
     def with_defaults(self) -> list[Argument]:
         """Return an argument for each named parameter. Its value is the default, even if empty."""
@@ -248,17 +249,6 @@ class Parameters:
             arguments.append(Argument(position, name, value, is_matched=is_matched))
         return arguments
 
-    def _without_ignored(self, arguments: Sequence[Argument]) -> list[Argument]:
-        """Drop the arguments that the ``ignore`` option lists."""
-        kept = []
-        for argument in arguments:
-            if argument.name not in self._ignored:
-                kept.append(argument)
-            elif argument.name == "self":
-                # The class stays in the key, because the method may call any code of that class.
-                kept.append(argument._replace(value=ClassOf(type(argument.value))))
-        return kept
-
     def by_name(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return all arguments by parameter name, including the ignored ones."""
         inner_arguments = {}
@@ -306,7 +296,12 @@ def _shifts_positional_arguments(wrapper: Any) -> bool:
     For example, a wrapper that calls ``f(session, *args)`` moves each argument one to the right.
     The caller's arguments then cannot be named after the parameters of ``f``.
     """
-    function = _function_behind(wrapper)
+    # Find the function that runs when the wrapper is called. It may be a bound method.
+    function: Any
+    if _is_callable_object(wrapper):
+        function = type(wrapper).__call__
+    else:
+        function = getattr(wrapper, "__func__", wrapper)
 
     if type(function) is not FunctionType:
         return False  # native code cannot be analyzed
@@ -322,22 +317,11 @@ def _shifts_positional_arguments(wrapper: Any) -> bool:
     if _is_callable_object(wrapper):
         parameters_before_star -= 1  # the caller does not pass ``self``
 
-    wrapped_names = _names_of_wrapped_function(wrapper, function)
+    # Find the attributes and closure variables in which the wrapper keeps what it wraps.
+    variables = {**getattr(wrapper, "__dict__", {}), **closure_of(function)}
+    wrapped_names = [name for name, value in variables.items() if value is wrapper.__wrapped__]
     return shifts_arguments(code, star_args_name, parameters_before_star, wrapped_names)
 
 
 def _is_callable_object(wrapper: Any) -> bool:
     return type(wrapper) not in (FunctionType, MethodType)
-
-
-def _function_behind(wrapper: Any) -> Any:
-    """Return the function that runs when a function, bound method or other object is called."""
-    if _is_callable_object(wrapper):
-        return type(wrapper).__call__
-    return getattr(wrapper, "__func__", wrapper)
-
-
-def _names_of_wrapped_function(wrapper: Any, wrapper_function: FunctionType) -> list[str]:
-    """Return the attributes and closure variables in which a wrapper keeps what it wraps."""
-    variables = {**getattr(wrapper, "__dict__", {}), **closure_of(wrapper_function)}
-    return [name for name, value in variables.items() if value is wrapper.__wrapped__]

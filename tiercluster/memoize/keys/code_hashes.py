@@ -70,12 +70,9 @@ class CodeHasher:
     def current_version(self) -> CodeVersion:
         """Return the hashes of the function's code and variables, as those are at this moment."""
         current = self._current
-        if current is None or not current.reach.is_current():
-            current = self._current = self._hash_function()
-        return current
+        if current is not None and current.reach.is_current():
+            return current
 
-    def _hash_function(self) -> CodeVersion:
-        """Hash the cached function's code, and all the code and variables that it refers to."""
         settings = self._settings
         # Only loaded modules can be hashed, so first run the imports that every call would run.
         import_ahead(settings.function, settings.tracking.is_untracked)
@@ -89,7 +86,9 @@ class CodeHasher:
         settings.reload_parameters()
         self._indexed_variables = None
 
-        return CodeVersion(code, self.version_for(code))
+        current = CodeVersion(code, self.version_for(code))
+        self._current = current
+        return current
 
     def version_for(self, code: Reach) -> str:
         """Combine the hashes of the function's code and the decorator's options into a version."""
@@ -209,7 +208,11 @@ class CodeHasher:
         introspected = frozenset(function_code.names.possible_attributes.intersection(INTROSPECTED))
 
         # 2. Large packages that are already in the key need not be hashed again.
-        code_with_package_hashes = _with_most_package_hashes(code_so_far)
+        #    Use the analysis that has the most hashes to share.
+        candidates = [code for code in code_so_far if code.origin.large_packages]
+        code_with_package_hashes = max(
+            candidates, key=lambda code: len(code.summarized_globals), default=None
+        )
 
         # 3. All analyses for one key share a budget of work. Round the amount spent to "none" or
         #    "all", since the exact amount varies among calls, and would prevent reuse below.
@@ -225,46 +228,26 @@ class CodeHasher:
             if has_same_package_hashes and earlier.is_current():
                 return earlier
 
-        analysis = self._hash_argument_code(
-            definition,
-            introspected=introspected,
-            known_packages=code_with_package_hashes,
-            earlier_work=work_spent,
-        )
-
-        if not _is_nested_or_lambda(definition):  # whose closure could keep much data alive
-            self._earlier_analyses.put(cache_key, analysis)
-        return analysis
-
-    def _hash_argument_code(
-        self,
-        definition: Any,
-        introspected: frozenset[str],
-        known_packages: Reach | None,
-        earlier_work: int,
-    ) -> Reach:
-        """Hash a class or function in an argument, with all code and variables that it refers to.
-
-        Args:
-            definition: The class or function.
-            introspected: The attributes, such as ``__doc__``, that are to be hashed as well.
-            known_packages: An earlier analysis, whose hashes of large packages can be reused.
-            earlier_work: How much of the budget for analyzing one key is already spent.
-        """
         settings = self._settings
         # Use the cached function's options, except for ``depends_on``, which its key has already.
         options = settings.tracking._replace(depends_on=None, introspected=introspected)
         try:
-            return reach_of(
+            analysis = reach_of(
                 definition,
                 options,
                 settings.checkout,
                 is_argument=True,
-                earlier_findings=known_packages,
-                earlier_work=earlier_work,
+                earlier_findings=code_with_package_hashes,
+                earlier_work=work_spent,
             )
         except UnhashableVariable as error:
             raise self._no_key_error(error) from error
+
+        # The closure of a nested function or a lambda could keep much data alive.
+        is_nested_or_lambda = "<" in getattr(definition, "__qualname__", "")  # as in "<locals>"
+        if not is_nested_or_lambda:
+            self._earlier_analyses.put(cache_key, analysis)
+        return analysis
 
     # --- code outside the key, such as plugins --------------------------------------------------
 
@@ -319,17 +302,23 @@ class CodeHasher:
         if changes.by_function:
             raise HasHiddenInputs(self._settings.name, changes.by_function)
         if changes.by_others:
-            raise _changed_during_run(call, changes.by_others)
+            pending_modules = {
+                module for reach in call.reachable_code for module in reach.imports.modules
+            }
+            imported_modules = [module for module in pending_modules if is_loaded(module)]
+            if imported_modules:
+                raise ImportedLate(imported_modules, changes.by_others)
+            raise SerializationError(
+                f"the {listed(changes.by_others)} changed while the function was running. "
+                f"{USE_CONSTANT}"
+            )
 
         # All changes were harmless, such as lazy loading. Find out what was loaded.
-        call.reachable_code_after = self._analyze_again(call)
-
-    def _analyze_again(self, call: Call) -> list[Reach]:
-        """Analyze the function as it is now, and any items like ``RATES[country]`` it reads."""
         function_code = self.current_version().reach
-        if function_code.indexed_variables:
-            return self.hash_selected_parts(call, function_code).reachable_code
-        return [function_code]
+        if function_code.indexed_variables:  # it reads items like ``RATES[country]``
+            call.reachable_code_after = self.hash_selected_parts(call, function_code).reachable_code
+        else:
+            call.reachable_code_after = [function_code]
 
     def find_code_outside_key(
         self, call: Call, definitions: Iterable[tuple[str, ...]]
@@ -351,25 +340,15 @@ class CodeHasher:
             defining_module = module_name(vars(module))
             if _is_definition_in_key(call, defining_module, qualname):
                 continue
-            if not self._is_untracked(defining_module, qualname):
-                yield _describe_code_outside_key(defining_module, qualname)
 
-    def _is_untracked(self, module: str, qualname: str) -> bool:
-        """Return whether ``untracked=`` lists a class or function, by its short or full name."""
-        short_name = qualname.rpartition(".")[2]
-        return self._settings.tracking.is_untracked(short_name, f"{module}.{qualname}")
-
-
-def _is_nested_or_lambda(definition: Any) -> bool:
-    return "<" in getattr(definition, "__qualname__", "")  # as in "<locals>" or "<lambda>"
-
-
-def _describe_code_outside_key(module: str, qualname: str) -> HiddenInput:
-    return HiddenInput(
-        f"it finds {module}.{qualname} through a pickle or by name, so tiercluster cannot "
-        "check that code for edits",
-        f"Pass depends_on=[{qualname}]",
-    )
+            short_name = qualname.rpartition(".")[2]
+            full_name = f"{defining_module}.{qualname}"
+            if not self._settings.tracking.is_untracked(short_name, full_name):
+                yield HiddenInput(
+                    f"it finds {full_name} through a pickle or by name, so tiercluster cannot "
+                    "check that code for edits",
+                    f"Pass depends_on=[{qualname}]",
+                )
 
 
 def _is_definition_in_key(call: Call, module: str, qualname: str) -> bool:
@@ -384,12 +363,6 @@ def _is_definition_in_key(call: Call, module: str, qualname: str) -> bool:
     )
 
 
-def _with_most_package_hashes(reaches: Sequence[Reach]) -> Reach | None:
-    """Return the code that has the most hashes of large packages to share, if any uses one."""
-    candidates = [code for code in reaches if code.origin.large_packages]
-    return max(candidates, key=lambda code: len(code.summarized_globals), default=None)
-
-
 def _accept_harmless_changes(outdated_code: Sequence[Reach]) -> Changes:
     """Accept what a function has loaded on first use, and return all other changes."""
     all_changes = Changes(by_function=[], by_others=[])
@@ -401,14 +374,3 @@ def _accept_harmless_changes(outdated_code: Sequence[Reach]) -> Changes:
         all_changes.by_function.extend(changes.by_function)
         all_changes.by_others.extend(changes.by_others)
     return all_changes
-
-
-def _changed_during_run(call: Call, changed: Sequence[Symbol]) -> SerializationError:
-    """Return the error for code or variables that have changed during a call's run."""
-    pending_modules = {module for reach in call.reachable_code for module in reach.imports.modules}
-    imported_modules = [module for module in pending_modules if is_loaded(module)]
-    if imported_modules:
-        return ImportedLate(imported_modules, changed)
-    return SerializationError(
-        f"the {listed(changed)} changed while the function was running. {USE_CONSTANT}"
-    )

@@ -347,19 +347,19 @@ class DefaultKeys:
     def slowest_input(self, call: Call) -> str:
         """Return the input of a call that takes longest to check, such as "the argument model"."""
         seconds_by_input = {CODE: 0.0, FILES: call.files_s}
-        seconds_by_input |= _time_variable_checks(call)
-        seconds_by_input |= self._time_argument_hashing(call)
-        return max(seconds_by_input, key=lambda name: seconds_by_input[name])
 
-    def _time_argument_hashing(self, call: Call) -> dict[str, float]:
-        """Measure how many seconds it takes to hash each argument."""
-        seconds_by_argument = {}
+        # Measure how long it takes to check that each variable is unchanged.
+        for code in call.reachable_code:
+            for variable, check_positions in code.guard_ranges.items():
+                checks = code.guards.subset(check_positions)
+                seconds_by_input[f"the {variable}"] = _cpu_time_of(checks.all_pass)
+
         for argument in call.arguments:
             hasher = self.arguments.new_hasher()
             hash_argument = partial(self.arguments.fingerprint, argument, hasher)
             with suppress(NoKey):
-                seconds_by_argument[f"the argument {argument.name}"] = _cpu_time_of(hash_argument)
-        return seconds_by_argument
+                seconds_by_input[f"the argument {argument.name}"] = _cpu_time_of(hash_argument)
+        return max(seconds_by_input, key=lambda name: seconds_by_input[name])
 
     # --- the items of a batched function --------------------------------------------------------
 
@@ -638,10 +638,14 @@ class DefaultKeys:
         remaining = list(dict.fromkeys(recorded_modules))  # without duplicates
         while True:
             # Choose one module at a time, since each import may reveal code that names others.
-            next_module = _first_safe_to_import(call, remaining)
-            if next_module is None:
+            # The list comes from the cache, so anyone who can write to the cache can forge it.
+            # Import only what the call's own code imports.
+            named_in_code = call.modules_to_import
+            safe_modules = [module for module in remaining if module in named_in_code]
+            if not safe_modules:
                 return call
 
+            next_module = safe_modules[0]
             remaining.remove(next_module)
             with suppress(Exception):  # the function will get the same error when it runs
                 load(next_module)
@@ -667,8 +671,9 @@ class DefaultKeys:
         new_call = self.call(call.args, call.kwargs, call.item_classes)
         new_call.modules = call.modules
 
+        importers = {name for code in call.reachable_code for name in code.imports.importers}
         is_explained_by_imports = (
-            error.changed.issubset(_functions_with_imports(call))
+            error.changed.issubset(importers)
             and _has_same_inputs_except_code(call, new_call)
             and _adds_only_constants(call, new_call, earlier_modules)
         )
@@ -705,11 +710,6 @@ class DefaultKeys:
         }
 
 
-def _functions_with_imports(call: Call) -> set[str]:
-    """Return the labels of the functions in a call's code that contain import statements."""
-    return {name for code in call.reachable_code for name in code.imports.importers}
-
-
 def _has_same_inputs_except_code(old_call: Call, new_call: Call) -> bool:
     """Return whether the arguments and other inputs are unchanged, apart from the code in them."""
     return all(
@@ -734,18 +734,6 @@ def _adds_only_constants(
     )
 
 
-def _first_safe_to_import(call: Call, modules: Sequence[str]) -> str | None:
-    """Return the first of these modules that the call's own code imports, if any.
-
-    The list comes from the cache, so anyone who can write to the cache can forge it.
-    """
-    named_in_code = call.modules_to_import
-    for module in modules:
-        if module in named_in_code:
-            return module
-    return None
-
-
 def _no_variables() -> dict[str, str]:
     return {}
 
@@ -760,16 +748,6 @@ def hash_key_inputs[S: str](code_digest: bytes | None, inputs: Mapping[S, bytes]
 def format_key(call: Call, inputs_digest: bytes) -> str:
     # The variant takes the place of the last of the 32 digits.
     return f"{call.group_prefix}:{call.version}:{inputs_digest.hex():.31}{call.variant}"
-
-
-def _time_variable_checks(call: Call) -> dict[str, float]:
-    """Measure how many seconds it takes to check that each variable of a call is unchanged."""
-    seconds_by_variable = {}
-    for code in call.reachable_code:
-        for variable, check_positions in code.guard_ranges.items():
-            checks = code.guards.subset(check_positions)
-            seconds_by_variable[f"the {variable}"] = _cpu_time_of(checks.all_pass)
-    return seconds_by_variable
 
 
 def _cpu_time_of(action: Callable[[], object]) -> float:

@@ -141,16 +141,15 @@ def advise_hash_by(classes: Collection[type]) -> str:
         rules.append(f"{name}: {function}")
 
     option = "hash_by={" + ", ".join(rules) + "}"
-    return f"Pass {option}, {_explain_hash_by_rules(classes)}"
 
-
-def _explain_hash_by_rules(classes: Collection[type]) -> str:
-    """Return what the user must check or fill in before using the suggested ``hash_by`` rules."""
+    # Say what the user must check or fill in before using these rules.
     if all(_has_own_repr(cls) for cls in classes):
-        return "if repr() shows what identifies the value, such as the URL of a database"
-    if _may_be_database(classes):
-        return "with ADDRESS replaced by what identifies the value, such as a database's path"
-    return "with ADDRESS replaced by whatever the result depends on in that value"
+        hint = "if repr() shows what identifies the value, such as the URL of a database"
+    elif _may_be_database(classes):
+        hint = "with ADDRESS replaced by what identifies the value, such as a database's path"
+    else:
+        hint = "with ADDRESS replaced by whatever the result depends on in that value"
+    return f"Pass {option}, {hint}"
 
 
 def _may_be_database(classes: Collection[type]) -> bool:
@@ -181,22 +180,15 @@ def _name_in_code(cls: type) -> str | None:
     if module_of(cls) == "builtins":
         return None
 
-    return _public_name_of(cls) or f"{module_of(cls)}.{cls.__qualname__}"
-
-
-def _public_name_of(cls: type) -> str | None:
-    """Return the name under which a library exports a class, if it can be found.
-
-    A class is often defined in a private module, such as `_sqlite3`, and exported by a public one
-    without the underscore. The classes of `_thread` are exported by `threading`.
-    """
+    # A class is often defined in a private module, such as `_sqlite3`, and exported by a public one
+    # without the underscore. The classes of `_thread` are exported by `threading`.
     public_package = package_of(cls).lstrip("_")
     for module in (public_package, "threading"):
         module_globals = globals_in(sys.modules.get(module))
         for name, value in list(module_globals.items()):
             if value is cls and not name.startswith("_"):
                 return f"{module}.{name}"
-    return None
+    return f"{module_of(cls)}.{cls.__qualname__}"
 
 
 def listed(names: Sequence[str]) -> str:

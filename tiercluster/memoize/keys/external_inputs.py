@@ -167,9 +167,16 @@ def check_external_inputs(before: Call, after: Call, watch: Watch) -> None:
     Raises:
         SerializationError: An input has changed that is not a file written by the function.
     """
-    changed = _changed_inputs_except_files(before, after)
-    for path in _changed_paths(before, after):
-        if not _is_output(path, before, after, watch):
+    changed = sorted(
+        symbol
+        for symbol, digest in before.inputs.items()
+        if symbol.kind is not SymbolKind.FILE and after.inputs.get(symbol) != digest
+    )
+
+    # The files in a directory are compared one by one, since the function may have written some.
+    for path in sorted({*before.files, *after.files}):
+        has_changed = before.files.get(path) != after.files.get(path)
+        if has_changed and not _is_output(path, before, after, watch):
             changed.append(Symbol(SymbolKind.FILE, path))
 
     if changed:
@@ -177,23 +184,6 @@ def check_external_inputs(before: Call, after: Call, watch: Watch) -> None:
             f"the {listed(changed)} changed while the function was running; call the function "
             "again once its inputs have stopped changing"
         )
-
-
-def _changed_inputs_except_files(before: Call, after: Call) -> list[Symbol]:
-    return sorted(
-        symbol
-        for symbol, digest in before.inputs.items()
-        if symbol.kind is not SymbolKind.FILE and after.inputs.get(symbol) != digest
-    )
-
-
-def _changed_paths(before: Call, after: Call) -> list[str]:
-    """Return the paths that were added, removed or modified.
-
-    The files in a directory are compared one by one, since the function may have written some.
-    """
-    paths = sorted({*before.files, *after.files})
-    return [path for path in paths if before.files.get(path) != after.files.get(path)]
 
 
 def _is_output(path: str, before: Call, after: Call, watch: Watch) -> bool:
@@ -214,21 +204,15 @@ def _is_output(path: str, before: Call, after: Call, watch: Watch) -> bool:
         return False  # something other than the function has changed it
 
     # The path is new, but we did not see Python write it. Native code may have done so.
-    if _is_in_named_destination(path, before):
+    # Assume so if the path is at or below one that the call names, and that did not exist yet.
+    # An example is ``plots/a.png``, for a call with ``output=Path("plots")``.
+    if any(f"{path}/".startswith(f"{missing}/") for missing in before.missing_paths):
         return True
 
     # A new directory was probably made for the files that the run has written. A new file in an
     # existing directory may be an input that has just arrived.
     is_directory = after.files[path] == files.DIRECTORY
     return is_directory and bool(watch.written)
-
-
-def _is_in_named_destination(path: str, call: Call) -> bool:
-    """Return whether a path is at or below one that the call names, and that did not exist yet.
-
-    An example is ``plots/a.png``, for a call with ``output=Path("plots")``.
-    """
-    return any(f"{path}/".startswith(f"{missing}/") for missing in call.missing_paths)
 
 
 def _depends_on_options(call: Call) -> list[DependsOn]:

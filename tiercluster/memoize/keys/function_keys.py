@@ -107,42 +107,31 @@ class FunctionKeys:
         self.pattern: KeyPattern | None = None
         self.own_tag: str | None = None
         if key is None:
-            self.scheme = DefaultKeys(self._key_settings(tracking, option_digests), watch=watch)
+            settings = KeySettings(
+                function=self._function,
+                name=self.name,
+                prefix=self.prefix,
+                tracking=tracking,
+                option_digests=option_digests,
+                caveats=self.caveats,
+                checkout=self.home.checkout,
+            )
+            self.scheme = DefaultKeys(settings, watch=watch)
         else:
-            self._use_custom_keys(key, version)
+            version_suffix = "" if version is None else f"%v{version}"
+            templates = [key] if isinstance(key, str) else []
+            binder = TemplateBinder(self._function, self.name, templates)
+            custom_keys = CustomKeys(self.name, key, binder, version_suffix)
+            self.scheme = custom_keys
+            self.template = custom_keys.template
+
+            if self.template is not None:
+                self.pattern = self.template.pattern(version_suffix)
+            if self.pattern is None:
+                self.own_tag = own_tag_of(self.name)
 
         # A custom key may add a tag for `clear`, so check the limit on tags once more.
         checked_tags(self._with_own_tag(self._tags))
-
-    def _key_settings(self, tracking: Tracking, option_digests: dict[str, bytes]) -> KeySettings:
-        """Gather everything about this function that its default keys are derived from."""
-        return KeySettings(
-            function=self._function,
-            name=self.name,
-            prefix=self.prefix,
-            tracking=tracking,
-            option_digests=option_digests,
-            caveats=self.caveats,
-            checkout=self.home.checkout,
-        )
-
-    def _use_custom_keys(self, key: str | Callable[..., Key], version: Version) -> None:
-        """Derive keys from the user's template or function."""
-        version_suffix = "" if version is None else f"%v{version}"
-        templates = [key] if isinstance(key, str) else []
-        binder = TemplateBinder(self._function, self.name, templates)
-        custom_keys = CustomKeys(self.name, key, binder, version_suffix)
-
-        self.scheme = custom_keys
-        self.template = custom_keys.template
-        self._choose_how_to_clear(version_suffix)
-
-    def _choose_how_to_clear(self, version_suffix: str) -> None:
-        """Let `clear` find the results by a pattern of their keys, or else by a common tag."""
-        if self.template is not None:
-            self.pattern = self.template.pattern(version_suffix)
-        if self.pattern is None:
-            self.own_tag = own_tag_of(self.name)
 
     def prefix_at(self, home: Home) -> str:
         """Return the `prefix` that the function has if its script is at this location."""
@@ -257,15 +246,6 @@ Scheme = DefaultKeys | CustomKeys
 
 def _check_options(key: object, version: object, watch: object, tracking: Tracking) -> None:
     """Raise TypeError or ValueError if the decorator's options are invalid or contradictory."""
-    _check_option_types(key, version, watch)
-    if key is not None and _customizes_default_key(tracking):
-        raise ValueError(
-            "key= replaces the default key, so it cannot be combined with ignore=, hash_by=, "
-            "depends_on= or untracked="
-        )
-
-
-def _check_option_types(key: object, version: object, watch: object) -> None:
     if not (key is None or isinstance(key, str) or callable(key)):
         raise TypeError(f"key must be a template, a function or None, not {key!r}")
     if not (version is None or type(version) in (int, str)):
@@ -276,9 +256,17 @@ def _check_option_types(key: object, version: object, watch: object) -> None:
             "depends_on="
         )
 
-
-def _customizes_default_key(tracking: Tracking) -> bool:
-    return any((tracking.ignored, tracking.hash_by, tracking.depends_on, tracking.untracked))
+    default_key_options = (
+        tracking.ignored,
+        tracking.hash_by,
+        tracking.depends_on,
+        tracking.untracked,
+    )
+    if key is not None and any(default_key_options):
+        raise ValueError(
+            "key= replaces the default key, so it cannot be combined with ignore=, hash_by=, "
+            "depends_on= or untracked="
+        )
 
 
 def _full_name(function: Callable[..., Any]) -> str:
@@ -326,24 +314,15 @@ def _key_prefix(name: str, function: Callable[..., Any], script_location: str) -
     The names of lambdas and of functions in scripts are not unique, so they get a hash as well:
     "__main__.price@train.py-1a2b3c4d5e6f:". ``script_location`` is empty for an imported module.
     """
-    lambda_digest = _hash_if_lambda(name, function)
+    code = getattr(innermost(function), "__code__", None)
+    lambda_digest = None
+    if code is not None and name.endswith("<lambda>"):
+        lambda_digest = analyze(code).digest
+
     if script_location or lambda_digest:
-        name += _distinguishing_suffix(script_location, lambda_digest)
+        short_hash = digest_of([script_location, lambda_digest]).hex()[:12]
+        script_name = re.sub(r"[^\w.-]", "_", os_path.basename(script_location))
+        name += f"@{script_name}-{short_hash}" if script_name else f"@{short_hash}"
 
     # Braces and colons have special meanings in keys.
     return re.sub(r"[{}:]", "_", name) + ":"
-
-
-def _hash_if_lambda(name: str, function: Callable[..., Any]) -> bytes | None:
-    """Return the hash of a lambda's code, or None for any other function."""
-    code = getattr(innermost(function), "__code__", None)
-    if code is None or not name.endswith("<lambda>"):
-        return None
-    return analyze(code).digest
-
-
-def _distinguishing_suffix(script_location: str, lambda_digest: bytes | None) -> str:
-    """Return a text such as "@train.py-1a2b3c4d5e6f", which tells functions of one name apart."""
-    short_hash = digest_of([script_location, lambda_digest]).hex()[:12]
-    script_name = re.sub(r"[^\w.-]", "_", os_path.basename(script_location))
-    return f"@{script_name}-{short_hash}" if script_name else f"@{short_hash}"

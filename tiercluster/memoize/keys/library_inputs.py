@@ -83,37 +83,39 @@ class _Checklist:
         self.setting_groups = [group for group in groups if group not in self.display_groups]
         self.has_text_method = global_settings.has_text_method(self._names)
         self.variables = KeyVariables(third_party) if third_party else None
-        self.extension_digests = _hash_tracked_extensions(modules, tracking)
+        self.extension_digests = {
+            symbol: digest
+            for symbol, digest in hash_extension_modules(modules).items()
+            if not tracking.is_untracked(symbol.name, f"package:{symbol.name}")
+        }
         self.has_docstring_reader = any(map(may_read_docstrings, packages))
 
         # Where to look for patches.
         standard_library = packages & sys.stdlib_module_names
         self._packages = third_party | standard_library
-        self._indirect_packages = _indirectly_used_packages(packages, third_party)
 
-        # The guards are quick checks for each call. They fail once a patch is added or replaced.
+        # Code that never imports pandas can still get a DataFrame from another library or from a
+        # pickle, and call a patched method of it.
+        self._indirect_packages: tuple[str, ...] = ()
+        if third_party or "pickle" in packages:
+            self._indirect_packages = _ACCESSOR_LIBRARIES
+
+        # The guards are quick checks for each call. These fail when a library is imported, or a
+        # likely class gets a member.
         self.guards = Guards()
-        self._guard_against_new_patches(uses, modules, third_party)
+        for package in {*third_party, *self._indirect_packages}:
+            self.guards.expect(partial(sys.modules.get, package), sys.modules.get(package))
+        classes = [cls for use in uses for cls in use.classes]
+        guard_against_new_patches(modules | self._packages, classes, self._names, self.guards)
+
+        # These fail when a patch is replaced.
         self.patches = self.find_patches()
-        self._guard_against_replaced_patches()
-        self.has_guards = not self.guards.is_empty
-
-        self.patch_code = [(patch.label, patch.content) for patch in self.patches]
-
-    def _guard_against_replaced_patches(self) -> None:
         for patch in self.patches:
             read_member = partial(vars(patch.owner).get, patch.name)
             self.guards.expect(read_member, read_member())
+        self.has_guards = not self.guards.is_empty
 
-    def _guard_against_new_patches(
-        self, uses: Sequence[LibraryUse], modules: set[str], libraries: set[str]
-    ) -> None:
-        """Add the guards that fail when a library is imported, or a likely class gets a member."""
-        for package in {*libraries, *self._indirect_packages}:
-            self.guards.expect(partial(sys.modules.get, package), sys.modules.get(package))
-
-        classes = [cls for use in uses for cls in use.classes]
-        guard_against_new_patches(modules | self._packages, classes, self._names, self.guards)
+        self.patch_code = [(patch.label, patch.content) for patch in self.patches]
 
     def find_patches(self) -> list[MonkeyPatch]:
         """Search all classes of the libraries, which is too slow for each hit."""
@@ -157,7 +159,14 @@ class LibraryInputs:
 
         # Docstrings and annotations matter only if a library may read them, say for an LLM prompt.
         if checklist.has_docstring_reader:
-            digests |= self._hash_docstrings_and_annotations(call)
+            added_code = self._code.analyze_annotations(call.reachable_code)
+            if added_code:
+                call.reachable_code = [*call.reachable_code, *added_code]
+                digests[_NAMED_IN_ANNOTATIONS] = digest_of([code.digest for code in added_code])
+
+            docstrings = _docstrings_in(call.reachable_code)
+            if docstrings:
+                digests[_DOCSTRINGS] = digest_of(docstrings)
 
         if checklist.extension_digests:  # of compiled extension modules
             digests |= checklist.extension_digests
@@ -180,19 +189,6 @@ class LibraryInputs:
                 for name, secret in changed_settings.items()
                 if type(secret) is Secret
             }
-        return digests
-
-    def _hash_docstrings_and_annotations(self, call: Call) -> dict[Symbol, bytes]:
-        """Hash those of the exposed definitions, and add the code that they name to the call."""
-        digests = {}
-        added_code = self._code.analyze_annotations(call.reachable_code)
-        if added_code:
-            call.reachable_code = [*call.reachable_code, *added_code]
-            digests[_NAMED_IN_ANNOTATIONS] = digest_of([code.digest for code in added_code])
-
-        docstrings = _docstrings_in(call.reachable_code)
-        if docstrings:
-            digests[_DOCSTRINGS] = digest_of(docstrings)
         return digests
 
     def _hash_patches(
@@ -241,13 +237,10 @@ class LibraryInputs:
             try:
                 digests[symbol] = digest_of(value if is_plain else fingerprint(value))
             except TypeError as error:
-                raise self._unhashable_setting_error(symbol, error) from error
+                brief = f"the {symbol} cannot be hashed"
+                advice = f"If the result does not depend on it, pass untracked=[{symbol.name!r}]"
+                raise NoKey(self._settings.name, brief, f" ({error}). {advice}") from error
         return digests
-
-    def _unhashable_setting_error(self, setting: Symbol, error: TypeError) -> NoKey:
-        brief = f"the {setting} cannot be hashed"
-        advice = f"If the result does not depend on it, pass untracked=[{setting.name!r}]"
-        return NoKey(self._settings.name, brief, f" ({error}). {advice}")
 
     def check_unchanged(self, call: Call) -> None:
         """Verify after a run that its key has the library settings and patches that were used.
@@ -289,17 +282,6 @@ class LibraryInputs:
             )
 
 
-def _indirectly_used_packages(packages: set[str], third_party: set[str]) -> tuple[str, ...]:
-    """Return the packages whose objects the code may use without importing those packages.
-
-    Code that never imports pandas can still get a DataFrame from another library or from a pickle,
-    and call a patched method of it.
-    """
-    if third_party or "pickle" in packages:
-        return _ACCESSOR_LIBRARIES
-    return ()
-
-
 def _read_library_settings(call: Call, checklist: _Checklist) -> dict[str, Any]:
     """Return the settings of libraries that differ from their defaults, and may affect a call."""
     settings = global_settings.read_changed(checklist.setting_groups)
@@ -327,15 +309,6 @@ def _may_format_table(call: Call) -> bool:
         for code in call.reachable_code
         for function in code.definitions.functions
     )
-
-
-def _hash_tracked_extensions(modules: set[str], tracking: Tracking) -> dict[Symbol, bytes]:
-    """Hash the compiled extensions among these modules, except those in ``untracked=``."""
-    return {
-        symbol: digest
-        for symbol, digest in hash_extension_modules(modules).items()
-        if not tracking.is_untracked(symbol.name, f"package:{symbol.name}")
-    }
 
 
 def _is_in_key(patch: MonkeyPatch, call: Call) -> bool:

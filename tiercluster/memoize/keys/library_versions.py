@@ -143,13 +143,10 @@ def _is_marked(name: str, hashes: frozenset[bytes]) -> bool:
 
 def read_versions(modules: Iterable[str]) -> list[Input]:
     """Return the installed versions of the third-party libraries that these modules belong to."""
-    libraries = [package for package in sorted(_packages_of(modules)) if is_library(package)]
+    packages = {module.partition(".")[0] for module in modules} - {"tiercluster"}
+    libraries = [package for package in sorted(packages) if is_library(package)]
     inputs = [version_input(Kind.LIBRARY, library) for library in libraries]
     return [library for library in inputs if library.version]
-
-
-def _packages_of(modules: Iterable[str]) -> set[str]:
-    return {module.partition(".")[0] for module in modules} - {"tiercluster"}
 
 
 def _describe_libraries(used: Sequence[Input], *, has_workers: bool) -> Libraries:

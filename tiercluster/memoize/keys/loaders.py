@@ -12,10 +12,10 @@ on them.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from math import inf
-from types import CodeType, FunctionType
+from types import FunctionType
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
@@ -97,18 +97,29 @@ class Loaders:
         self._changes_before: dict[Any, int] = {}  # how often its values had been modified
 
         for memoized in _memoized_functions_of(call):
-            self._take_snapshot(memoized)
+            counters = memoized.cache_info()
+            self._hits_before[memoized] = counters.hits
 
-    def _take_snapshot(self, memoized: Any) -> None:
-        """Note a helper's counters and hash its values, to compare them after the run."""
-        info = memoized.cache_info()
-        self._hits_before[memoized] = info.hits
-        _bring_history_up_to_date(memoized, value_count=info.currsize, misses=info.misses)
+            # Since the last cached call, the program may have cleared the helper's cache, or called
+            # the helper directly. The counters show both.
+            history = _histories.setdefault(memoized, _History())
+            value_count = counters.currsize
+            misses = counters.misses
 
-        values = memo_values.values_of(memoized, hash_by={})
-        is_inside_cached_call = bool(RUNNING)
-        values.update(memoized, is_by_cached_call=is_inside_cached_call)
-        self._changes_before[memoized] = values.change_count
+            was_cleared = value_count == 0 or misses < history.misses_after_last_call
+            if was_cleared:  # its old values are gone, so their files no longer matter
+                history = _History()
+                _histories[memoized] = history
+
+            has_run_since = value_count > 0 and misses != history.misses_after_last_call
+            if has_run_since:  # we did not see which files it read
+                history.has_run_outside_cached_calls = True
+
+            # Hash the helper's values, to compare them after the run.
+            values = memo_values.values_of(memoized, hash_by={})
+            is_inside_cached_call = bool(RUNNING)
+            values.update(memoized, is_by_cached_call=is_inside_cached_call)
+            self._changes_before[memoized] = values.change_count
 
     def record(
         self, call: Call, arguments: Sequence[Any], filled_before: Container[Any]
@@ -140,7 +151,13 @@ class Loaders:
         cached_function = innermost(call.reachable_code[0].origin.root)
         for variable, loaders in lazy_loads:
             if variable in _histories:
-                self._reuse_lazy_variable(variable, loaders, cached_function, arguments)
+                history = _histories[variable]
+                self._add_earlier_inputs(history)
+
+                # The cached function may contain the loading code itself. This run has skipped that
+                # code, so the files that it has read now did not go into the variable.
+                other_loaders = [loader for loader in loaders if loader is not cached_function]
+                self._remember_inputs(history, other_loaders, arguments)
             else:
                 history = _histories.setdefault(variable, _History())
                 self._remember_inputs(history, loaders, arguments)
@@ -154,22 +171,6 @@ class Loaders:
                 call, memoized, arguments, has_unseen_values=has_unseen_values
             )
         return hidden_inputs
-
-    def _reuse_lazy_variable(
-        self,
-        variable: Any,
-        loaders: Iterable[FunctionType],
-        cached_function: Any,
-        arguments: Sequence[Any],
-    ) -> None:
-        """Make the result depend on the files behind a variable that an earlier run has loaded."""
-        history = _histories[variable]
-        self._add_earlier_inputs(history)
-
-        # The cached function may contain the loading code itself. This run has skipped that code,
-        # so the files that the function has read now did not go into the variable.
-        other_loaders = [loader for loader in loaders if loader is not cached_function]
-        self._remember_inputs(history, other_loaders, arguments)
 
     def _record_memoized(
         self, call: Call, memoized: Any, arguments: Sequence[Any], *, has_unseen_values: bool
@@ -198,62 +199,32 @@ class Loaders:
 
         # 2. Find out whether the run has modified any of the helper's values.
         values = memo_values.values_of(memoized, hash_by={})
-        were_values_modified = self._rehash_and_detect_change(
-            memoized,
-            values,
-            has_unseen_values=has_unseen_values,
-            may_change_new_values=has_loaded_new_value and _changes_values_of(call, memoized),
-        )
-
-        # 3. Add the helper's earlier files, and its values, to the inputs of this run.
-        if has_reused_old_value:
-            self._add_earlier_inputs(history)
-        hidden_inputs: list[HiddenInput] = []
-        if has_reused_old_value or has_loaded_new_value:
-            hidden_inputs = self._depend_on_values(
-                memoized, values, history, were_modified=were_values_modified
-            )
-
-        # 4. Remember what the helper has read during this run, for the runs that reuse its values.
-        self._remember_inputs(history, [innermost(memoized)], arguments)
-        history.misses_after_last_call = counters.misses
-        return hidden_inputs
-
-    def _rehash_and_detect_change(
-        self,
-        memoized: Any,
-        values: memo_values.MemoValues,
-        *,
-        has_unseen_values: bool,
-        may_change_new_values: bool,
-    ) -> bool:
-        """Hash a helper's values again, and return whether this run has modified any of them."""
+        may_change_new_values = has_loaded_new_value and _changes_values_of(call, memoized)
         change_count_before = self._changes_before.get(memoized, values.change_count)
         values.update(
             memoized,
             is_by_cached_call=not has_unseen_values,  # an unseen value may be older than this run
             may_change_new_values=may_change_new_values,
         )
-        return values.change_count > change_count_before
+        were_values_modified = values.change_count > change_count_before
 
-    def _depend_on_values(
-        self,
-        memoized: Any,
-        values: memo_values.MemoValues,
-        history: _History,
-        *,
-        were_modified: bool,
-    ) -> list[HiddenInput]:
-        """Record a helper's values as inputs of this run, and return any problems with them."""
-        problems = [_describe_change(memoized)] if were_modified else []
-        problems += self._record_values(memoized, values, history)
-        self._record_folders_in(values)
-        return problems
+        # 3. Add the helper's earlier files, and its values, to the inputs of this run.
+        if has_reused_old_value:
+            self._add_earlier_inputs(history)
+        hidden_inputs: list[HiddenInput] = []
+        if has_reused_old_value or has_loaded_new_value:
+            if were_values_modified:
+                hidden_inputs.append(_describe_change(memoized))
+            hidden_inputs += self._record_values(memoized, values, history)
 
-    def _record_folders_in(self, values: memo_values.MemoValues) -> None:
-        """Record the folders that a helper's values name, since native code may have got them."""
-        for folder in filter(os_path.isdir, values.plain_strings()):
-            self._watch.record_stringified_path(folder, Caller.USER)
+            # Native code may have got the folders that the values name.
+            for folder in filter(os_path.isdir, values.plain_strings()):
+                self._watch.record_stringified_path(folder, Caller.USER)
+
+        # 4. Remember what the helper has read during this run, for the runs that reuse its values.
+        self._remember_inputs(history, [innermost(memoized)], arguments)
+        history.misses_after_last_call = counters.misses
+        return hidden_inputs
 
     def _remember_inputs(
         self, history: _History, loaders: Iterable[Any], arguments: Sequence[Any]
@@ -264,44 +235,30 @@ class Loaders:
         to the value's ``history``. ``arguments`` are those of the cached call.
         """
         codes = [loader.__code__ for loader in loaders if type(loader) is FunctionType]
-        opened_files = self._files_opened_by(codes)
 
-        self._remember_stringified_paths(history, codes)
-        self._remember_tags_and_expiry(history, codes)
-        if opened_files:
-            self._remember_files(history, opened_files, arguments)
-
-    def _files_opened_by(self, codes: Sequence[CodeType]) -> dict[str, Caller]:
         opened_files: dict[str, Caller] = {}
         for code in codes:
             opened_files |= self._watch.reads_by_code.get(code, {})
-        return opened_files
 
-    def _remember_stringified_paths(self, history: _History, codes: Sequence[CodeType]) -> None:
-        """Keep the paths that loaders have turned into strings, which native code may have read."""
+        # Native code may have read the paths that the loaders have turned into strings.
         for code in codes:
             if len(history.stringified_paths) <= MAX_WATCHED:
                 history.stringified_paths |= self._watch.stringified_paths_by_code.get(code, set())
 
-    def _remember_tags_and_expiry(self, history: _History, codes: Sequence[CodeType]) -> None:
-        """Keep the tags and the expiry of any cached results that loaders have used.
-
-        A result that uses the loaded value must expire, or be invalidated, together with those.
-        """
+        # A result that uses the loaded value must expire, or be invalidated, together with any
+        # cached results that the loaders have used.
         has_called_cached_function = not self._watch.cached_callers.isdisjoint(codes)
         if has_called_cached_function and self._inheritance is not None:
             self._inheritance.pass_on_to_loader(history.inherited_by_function)
 
-    def _remember_files(
-        self, history: _History, opened_files: Mapping[str, Caller], arguments: Sequence[Any]
-    ) -> None:
-        texts = [text for value in arguments for text in strings_in(value)]
-        named_by_arguments = set(map(self._watch.absolute, texts))
+        if opened_files:
+            texts = [text for value in arguments for text in strings_in(value)]
+            named_by_arguments = set(map(self._watch.absolute, texts))
 
-        for name, caller in opened_files.items():
-            # Keep one file more than a watch can hold, so that later runs notice the overflow.
-            if name not in named_by_arguments and len(history.files) <= MAX_WATCHED:
-                history.files[name] = caller
+            for name, caller in opened_files.items():
+                # Keep one file more than a watch can hold, so later runs notice the overflow.
+                if name not in named_by_arguments and len(history.files) <= MAX_WATCHED:
+                    history.files[name] = caller
 
     def _add_earlier_inputs(self, history: _History) -> None:
         """Make this run depend on everything that went into a value which was loaded earlier."""
@@ -332,36 +289,17 @@ class Loaders:
         for entry_key, valid_hashes in valid_hashes_by_entry.items():
             self._watch.memo_values[name, entry_key] = valid_hashes
 
-        problem = _why_uncheckable(values, has_too_many=has_too_many)
-        if problem is not None:
-            yield _describe_uncheckable(short_name, problem)
-
-
-def _why_uncheckable(values: memo_values.MemoValues, *, has_too_many: bool) -> str | None:
-    """Describe what keeps a helper's values from being checked for changes, if anything does."""
-    if has_too_many:
-        return f"more than {memo_values.MAX_ENTRIES} values, too many to check for changes"
-    if memo_values.UNHASHABLE in values.current_states().values():
-        return "values from outside any cached call, which cannot be checked"
-    return None
-
-
-def _bring_history_up_to_date(memoized: Any, *, value_count: int, misses: int) -> None:
-    """Record what has happened to a `functools.cache` helper since the last cached call.
-
-    The helper's history lists the files that it has read. The program may since have cleared the
-    helper's cache, or called the helper directly. The counters from ``cache_info()`` show both.
-    """
-    history = _histories.setdefault(memoized, _History())
-
-    was_cleared = value_count == 0 or misses < history.misses_after_last_call
-    if was_cleared:  # its old values are gone, so their files no longer matter
-        history = _History()
-        _histories[memoized] = history
-
-    has_run_since = value_count > 0 and misses != history.misses_after_last_call
-    if has_run_since:  # we did not see which files it read
-        history.has_run_outside_cached_calls = True
+        if has_too_many:
+            problem = f"more than {memo_values.MAX_ENTRIES} values, too many to check for changes"
+        elif memo_values.UNHASHABLE in values.current_states().values():
+            problem = "values from outside any cached call, which cannot be checked"
+        else:
+            return
+        yield HiddenInput(
+            f"{short_name} holds {problem}",
+            f"List the files that {short_name} reads in depends_on=, and never change its values",
+            name=f"loaded:{short_name}",
+        )
 
 
 def _has_too_many_to_check(
@@ -379,14 +317,6 @@ def _has_too_many_to_check(
     if is_large and history.has_run_outside_cached_calls:
         return not memo_values.depends_only_on_arguments(memoized)
     return False
-
-
-def _describe_uncheckable(helper_name: str, problem: str) -> HiddenInput:
-    return HiddenInput(
-        f"{helper_name} holds {problem}",
-        f"List the files that {helper_name} reads in depends_on=, and never change its values",
-        name=f"loaded:{helper_name}",
-    )
 
 
 def _changes_values_of(call: Call, memoized: Any) -> bool:

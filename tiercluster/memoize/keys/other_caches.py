@@ -76,34 +76,25 @@ def _describe_if_cached(value: Any) -> HiddenInput | None:
 
     That library may return an outdated result without our knowledge.
     """
-    *wrappers, function = _layers_of(value)
-    library = _caching_library_among(wrappers)
-    if library is None:
-        return None
-
-    is_user_function = type(function) is FunctionType and is_user_code(function)
-    return _describe(function.__name__, library) if is_user_function else None
-
-
-def _layers_of(value: Any) -> list[Any]:
-    """Return a value, the function that it wraps, the one that this wraps in turn, and so on."""
     layers = [value]
     for _ in range(MAX_DECORATORS):
         wrapped = _unwrap_once(layers[-1])
         if wrapped is None:
             break
         layers.append(wrapped)
-    return layers
+    *wrappers, function = layers
 
-
-def _caching_library_among(wrappers: Iterable[Any]) -> str | None:
-    """Return the library of the last of these wrappers that is a cache, if any is."""
+    # Take the library of the last wrapper that is a cache.
     library = None
     for wrapper in wrappers:
         name = _library_name_of(wrapper)
         if name is not None and _CACHING_WRAPPER.match(name):
             library = name.partition(".")[0]
-    return library
+    if library is None:
+        return None
+
+    is_user_function = type(function) is FunctionType and is_user_code(function)
+    return _describe(function.__name__, library) if is_user_function else None
 
 
 def _unwrap_once(value: Any) -> Any:

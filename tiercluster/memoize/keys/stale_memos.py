@@ -51,32 +51,29 @@ def check_memos(
     """
     for memo, code_digest in _memos_of(call):
         # The hashes that the inputs had when we first saw them together with this memo.
-        baseline = _input_digests_of(memo)
+        # A new or cleared memo starts afresh.
+        baseline = _inputs_by_memo.get(memo)
+        is_empty_function = type(memo) is LRU_CACHE_WRAPPER and memo.cache_info().currsize == 0
+        if baseline is None or is_empty_function:
+            baseline = Recent(MAX_FILES)
+            _inputs_by_memo[memo] = baseline
 
         # A file that the run has read itself was not taken from the memo, so it is not outdated.
         # Its current hash becomes the new baseline.
         for input_id, digest in seen.items():
             baseline.put(input_id, digest)
 
+        # Remember the hashes of new inputs, and compare those of known ones.
         current_inputs = [*_possible_inputs(settings, call, code_digest), *guessed.items()]
-        has_changed_input = _record_and_compare(baseline, current_inputs)
+        has_changed_input = False
+        for name, digest in current_inputs:
+            first_digest = baseline.get(name)
+            if first_digest is None:
+                baseline.put(name, digest)
+            elif first_digest != digest:
+                has_changed_input = True
         if has_changed_input:
             yield _describe_stale_memo(memo)
-
-
-def _is_filled_function(memo: Any) -> bool:
-    """Return whether a memo is a function under `functools.cache` that holds any results."""
-    is_function = type(memo) is LRU_CACHE_WRAPPER
-    return is_function and memo.cache_info().currsize > 0
-
-
-def _input_digests_of(memo: Any) -> Recent[Hashable, bytes]:
-    """Return the record of a memo's inputs, starting a new one if the memo is new or cleared."""
-    digests = _inputs_by_memo.get(memo)
-    is_empty_function = type(memo) is LRU_CACHE_WRAPPER and not _is_filled_function(memo)
-    if digests is None or is_empty_function:
-        digests = _inputs_by_memo[memo] = Recent(MAX_FILES)
-    return digests
 
 
 def note_empty_memos(memos: Iterable[Any]) -> None:
@@ -120,43 +117,21 @@ def _possible_inputs(
     That is the code which has loaded the value, and the call's files, environment variables and
     URLs. ``code_digest`` is the hash of that code, or None if the code is unknown.
     """
-    yield _loading_code_as_input(settings, call, code_digest)
+    if code_digest is None:  # the code is unknown, so take all of the cached function's code
+        function_code = call.reachable_code[0]
+        yield settings.prefix, function_code.digest
+    else:
+        # Two cached functions may share a memo. If their options differ, so do their hashes of its
+        # code, which would look like an edit. Only hashes with the same id are compared between
+        # calls, so the options serve as the id.
+        options = (settings.tracking.untracked, *settings.tracking.hash_by)
+        yield options, code_digest
+
     for path, digest in call.files.items():
         yield InputId(Kind.FILE, path), digest
     for symbol, digest in call.inputs.items():
         if symbol.kind in _SHARED_INPUT_KINDS:  # an environment variable or a URL
             yield symbol, digest
-
-
-def _loading_code_as_input(
-    settings: KeySettings, call: Call, code_digest: bytes | None
-) -> tuple[Hashable, bytes]:
-    """Return an id and a hash for the code that fills an in-memory cache.
-
-    Only hashes with the same id are compared between calls.
-    """
-    if code_digest is None:  # the code is unknown, so take all of the cached function's code
-        function_code = call.reachable_code[0]
-        return settings.prefix, function_code.digest
-
-    # Two cached functions may share a memo. If their options differ, so do their hashes of its
-    # code, which would look like an edit. So the options serve as the id.
-    options = (settings.tracking.untracked, *settings.tracking.hash_by)
-    return options, code_digest
-
-
-def _record_and_compare(
-    digests_when_filled: Recent[Hashable, bytes], inputs: Iterable[tuple[Hashable, bytes]]
-) -> bool:
-    """Remember the hashes of new inputs, and return whether any known input has changed."""
-    has_changed = False
-    for name, digest in inputs:
-        first_digest = digests_when_filled.get(name)
-        if first_digest is None:
-            digests_when_filled.put(name, digest)
-        elif first_digest != digest:
-            has_changed = True
-    return has_changed
 
 
 def _describe_stale_memo(memo: Any) -> HiddenInput:

@@ -54,28 +54,20 @@ class TemplateBinder:
                     )
                 names.add(name)
 
-        self._inspect_wrappers(function, names)
-
-    def _inspect_wrappers(self, function: Any, names: set[str]) -> None:
-        """Choose the signature to match calls to, when other decorators have wrapped the function.
-
-        A decorator's wrapper may have other defaults than the function, or supply some arguments
-        itself. So this takes the outermost wrapper that has all the ``names`` in the templates as
-        explicit parameters. It also collects the defaults of the wrappers on the way there.
-        """
+        # A decorator's wrapper may have other defaults than the function, or supply some arguments
+        # itself. So take the outermost wrapper that has all these names as explicit parameters, and
+        # collect the defaults on the way there. Those of an outer wrapper win.
         while isinstance(function, FunctionType) and hasattr(function, "__wrapped__"):
             signature = signature_of(function, follow_wrapped=False)
-            self._collect_defaults(signature)
-            if _has_explicit_parameters(signature, names):
-                self._signature = signature
-                return
-            function = function.__wrapped__
+            for parameter in signature.parameters.values():
+                if parameter.default is not parameter.empty:
+                    self._wrapper_defaults.setdefault(parameter.name, parameter.default)
 
-    def _collect_defaults(self, signature: inspect.Signature) -> None:
-        """Remember a wrapper's default values, unless an outer wrapper has its own for them."""
-        for parameter in signature.parameters.values():
-            if parameter.default is not parameter.empty:
-                self._wrapper_defaults.setdefault(parameter.name, parameter.default)
+            is_variadic = any(each.kind in VARIADIC for each in signature.parameters.values())
+            if names <= signature.parameters.keys() and not is_variadic:
+                self._signature = signature
+                break
+            function = function.__wrapped__
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
         """Return the call's arguments by name, with defaults; TypeError if they do not fit."""
@@ -84,12 +76,6 @@ class TemplateBinder:
             bound.arguments.setdefault(name, default)
         bound.apply_defaults()
         return bound
-
-
-def _has_explicit_parameters(signature: inspect.Signature, names: set[str]) -> bool:
-    """Return whether a signature has all of these names, and neither *args nor **kwargs."""
-    is_variadic = any(parameter.kind in VARIADIC for parameter in signature.parameters.values())
-    return names <= signature.parameters.keys() and not is_variadic
 
 
 def _parameters_named_in(template: str) -> list[str]:
@@ -148,15 +134,6 @@ class KeyTemplate(Formatter):
         """
         self._template = template
         self._literals = _split_at_fields(template)  # "user:{id}:v2" gives "user:" and ":v2"
-        self._check_fields_are_separated()
-
-        self.head = self._literals[0]
-        self.is_recognizable = self._has_recognizable_keys()
-
-        self._separators = _separators_in(self._literals)
-        self._unsafe_character = _pattern_of_characters_to_escape(self._separators)
-
-    def _check_fields_are_separated(self) -> None:
         between_fields = self._literals[1:-1]
         if not all(_PUNCTUATION.search(text) for text in between_fields):
             raise ValueError(
@@ -164,10 +141,16 @@ class KeyTemplate(Formatter):
                 "fields"
             )
 
-    def _has_recognizable_keys(self) -> bool:
-        """Return whether the keys are constant, or begin with a text like "user:"."""
+        self.head = self._literals[0]
         has_fields = len(self._literals) > 1
-        return not has_fields or bool(_PUNCTUATION.search(self.head))
+        self.is_recognizable = not has_fields or bool(_PUNCTUATION.search(self.head))
+
+        punctuation = {":", *_PUNCTUATION.findall("".join(self._literals))}
+        self._separators = "".join(sorted(punctuation))
+
+        # Escape the percent sign, the separators and lone surrogates. A lone surrogate would
+        # otherwise be encoded to the bytes of another character.
+        self._unsafe_character = re.compile(f"[%{re.escape(self._separators)}\ud800-\udfff]")
 
     def pattern(self, suffix: str) -> KeyPattern | None:
         """Return a pattern that matches this template's keys; None if it would match others too."""
@@ -214,20 +197,6 @@ class KeyTemplate(Formatter):
     def _escape(self, text: str) -> str:
         """Percent-encode the characters that could be mistaken for the template's own text."""
         return self._unsafe_character.sub(lambda match: _percent_encode(match[0]), text)
-
-
-def _separators_in(literals: Iterable[str]) -> str:
-    """Return the distinct punctuation characters in a template's texts, always with the colon."""
-    punctuation = {":", *_PUNCTUATION.findall("".join(literals))}
-    return "".join(sorted(punctuation))
-
-
-def _pattern_of_characters_to_escape(separators: str) -> re.Pattern[str]:
-    """Return a pattern for the percent sign, a template's separators, and lone surrogates.
-
-    A lone surrogate would otherwise be encoded to the bytes of another character.
-    """
-    return re.compile(f"[%{re.escape(separators)}\ud800-\udfff]")
 
 
 def _split_at_fields(template: str) -> list[str]:

@@ -127,7 +127,10 @@ class Trust:
         A trace without inputs asks the reader to check nothing, so zeros will do. It then has the
         same bytes for all results, and readers need to check those only once.
         """
-        return not _parse_if_without_inputs(data)
+        if len(data) > MAX_CACHED_TRACE_BYTES:
+            return True  # it is too large to parse quickly
+        trace = unpack_trace(data)
+        return not trace or bool(trace.inputs)
 
     def sign(self, call: Call, data: bytes) -> bytes:
         """Return a serialized trace with its signature appended."""
@@ -221,7 +224,13 @@ class Trust:
                 encoded_key, signed_trace, trace
             )
             if changes.inputs:
-                self._note_refusal(encoded_key, changes)
+                # The same call may have further results, computed from other states of its inputs.
+                # Now that inputs are known to vary, have later lookups try those results too.
+                if self._keys.scheme.has_variants:
+                    self._keys.scheme.searches_all_variants = True
+
+                if all(recorded.kind in _ANNOUNCED for recorded in changes.inputs):
+                    self._changes_to_announce.put(without_variant(encoded_key), changes)
                 return False
 
         self.dependencies.add(trace)
@@ -234,8 +243,13 @@ class Trust:
             self._changes_to_announce.put(without_variant(encoded_key), None)
 
         # The hit must advance random generators and streams as the original run did.
-        if trace.generator_changes:
-            _prepare_generator_changes(trace)
+        # Only note the new states for now. The result may still fail to load, and the function
+        # would then have to run from the present states.
+        if trace.generator_changes and (scope := current_scope.get()) is not None:
+            for change in trace.generator_changes:
+                current_state = generators.current_digest(change.generator)[:STATE_BYTES]
+                if change.start in (None, current_state):
+                    scope.generator_states[change.generator] = change.end
         if trace.streams_read and (scope := current_scope.get()) is not None:
             scope.streams_read[:] = trace.streams_read
 
@@ -283,16 +297,6 @@ class Trust:
             self._verified_versions = trace.inputs
         return changes
 
-    def _note_refusal(self, encoded_key: bytes, changes: _Changes) -> None:
-        """Remember that a result was refused, for later lookups and for `announce_changes`."""
-        # The same call may have further results, computed from other states of its inputs. Now that
-        # inputs are known to vary, have later lookups try those results too.
-        if self._keys.scheme.has_variants:
-            self._keys.scheme.searches_all_variants = True
-
-        if all(recorded.kind in _ANNOUNCED for recorded in changes.inputs):
-            self._changes_to_announce.put(without_variant(encoded_key), changes)
-
     def explain_refusals(self, calls: Iterable[Call]) -> list[Refusal]:
         """Describe why calls have missed, if that was only because of libraries or secrets."""
         if not self._changes_to_announce:
@@ -317,18 +321,15 @@ class Trust:
         if not self._generators_by_call or not isinstance(scheme, DefaultKeys):
             return None
 
-        states = self._current_generator_states(missed or call)
+        missed_key = without_variant(encode_key((missed or call).key))
+        names = self._generators_by_call.get(missed_key) or ()
+        states = {
+            Symbol(SymbolKind.GENERATOR, name): generators.current_digest(name) for name in names
+        }
         key_covers_all_states = states.keys() <= call.inputs.keys()  # also if there are none
         if key_covers_all_states:
             return None
         return scheme.with_inputs(call, states)
-
-    def _current_generator_states(self, call: Call) -> dict[Symbol, bytes]:
-        """Hash the present states of the generators that `_note_generators` noted for a call."""
-        names = self._generators_by_call.get(without_variant(encode_key(call.key))) or ()
-        return {
-            Symbol(SymbolKind.GENERATOR, name): generators.current_digest(name) for name in names
-        }
 
     def find_objections(self, call: Call, data: bytes, trace: Trace) -> list[str]:
         """Return why a cached result cannot be used: the inputs that are changed or uncheckable.
@@ -365,8 +366,11 @@ class Trust:
         call.add_file_time(cpu_time() - started_at)
 
         has_other_seed = any(recorded.kind is Kind.GENERATOR for recorded in changed)
-        if has_other_seed:  # The caller will then try a key that includes the generators' states.
-            self._note_generators(call, trace)
+        if has_other_seed:
+            # The call is then retried with a key that includes the states of the result's random
+            # generators (`with_generator_states`).
+            names = [os.fsdecode(each.name) for each in trace.inputs if each.kind is Kind.GENERATOR]
+            self._generators_by_call.put(without_variant(encode_key(call.key)), names)
 
         changed += self.libraries.find_changed_for(trace.libraries, call)
         if self.kept_changes.has_upgrades and self._revision_keys is not None:
@@ -381,14 +385,6 @@ class Trust:
             return _Changes(drop_kept_upgrades(changed, own_trace, paths, checker))
         return _Changes(changed)
 
-    def _note_generators(self, call: Call, trace: Trace) -> None:
-        """Note the random generators of a stored result that was computed with another seed.
-
-        The call is then retried with a key that includes their states (`with_generator_states`).
-        """
-        names = [os.fsdecode(each.name) for each in trace.inputs if each.kind is Kind.GENERATOR]
-        self._generators_by_call.put(without_variant(encode_key(call.key)), names)
-
     def _find_forbidden_input(self, call: Call, inputs: Sequence[Input]) -> Input | None:
         """Return the first input that is unsafe to check for an untrusted writer, or None.
 
@@ -397,7 +393,9 @@ class Trust:
         """
         from .unsigned_traces import InputAllowlist  # noqa: PLC0415
 
-        sensitive = _sensitive_inputs_among(inputs)
+        # Directory listings come first, because allowing one also allows the files in it.
+        sensitive = [recorded for recorded in inputs if not _is_harmless(recorded)]
+        sensitive.sort(key=lambda recorded: recorded.kind is not Kind.LISTING)
         if not sensitive:
             return None
 
@@ -492,21 +490,6 @@ def _describe_changes(changes: _Changes) -> Refusal:
     return Refusal(Caveat(_RECOMPUTES, subject, remedy), is_upgrade)
 
 
-def _prepare_generator_changes(trace: Trace) -> None:
-    """Note the states in which a hit must leave the global generators, if it turns out to be one.
-
-    The result may still fail to load. The function would then have to run from the present states.
-    """
-    scope = current_scope.get()
-    if scope is None:
-        return
-
-    for change in trace.generator_changes:
-        current_state = generators.current_digest(change.generator)[:STATE_BYTES]
-        if change.start in (None, current_state):
-            scope.generator_states[change.generator] = change.end
-
-
 def signed_trace(secret: bytes, key: bytes, data: bytes) -> bytes:
     """Append an HMAC that binds a serialized trace to the cache key of its result.
 
@@ -519,27 +502,6 @@ def signed_trace(secret: bytes, key: bytes, data: bytes) -> bytes:
     # The key's length marks where the key ends and the data begins.
     message = b"trace %d %b%b" % (len(key), key, data)
     return data + hmac.digest(secret, message, "sha256")[:SIGNATURE_BYTES]
-
-
-def _parse_if_without_inputs(packed: bytes) -> Trace | None:
-    """Parse a serialized trace that needs no signature.
-
-    Return None if it lists inputs to check, or is too large to parse quickly.
-    """
-    if len(packed) > MAX_CACHED_TRACE_BYTES:
-        return None
-    trace = unpack_trace(packed)
-    return trace if trace and not trace.inputs else None
-
-
-def _sensitive_inputs_among(inputs: Sequence[Input]) -> list[Input]:
-    """Return the inputs whose checks could reveal something to the writer of a result.
-
-    Directory listings come first, because allowing one also allows the files in it.
-    """
-    sensitive = [recorded for recorded in inputs if not _is_harmless(recorded)]
-    sensitive.sort(key=lambda recorded: recorded.kind is not Kind.LISTING)
-    return sensitive
 
 
 def _is_harmless(recorded: Input) -> bool:

@@ -70,12 +70,21 @@ class InputAllowlist:
         self._allowed_variables = self._find_allowed_variables()
 
         # The value of an allowed variable, such as DATA_DIR, may name further files.
-        setting_values = self._read_allowed_settings()
+        setting_names = filter(environment.may_be_setting, self._allowed_variables)
+        setting_values = [os.getenv(name) for name in setting_names]
         if setting_values:
             self._mentioned = collect_call_strings(function, call, extra_values=setting_values)
 
-        self._call_strings = _with_file_names_inside(self._mentioned.possible_names())
-        self._known_segments = _path_segments_in(self._call_strings)
+        # A word may name a file too, such as "data/a.txt" in the command "sort data/a.txt".
+        texts = self._mentioned.possible_names()
+        file_names = {word for text in texts for word in text.split() if "." in word}
+        self._call_strings = texts | file_names
+
+        # Code with these strings may join a path from these segments.
+        segments = {segment for text in self._call_strings for segment in text.split("/")}
+        segments.update(files.working_directory().split("/"))
+        segments.update(("", os.curdir, os.pardir))
+        self._known_segments = segments
 
         self._files_in_allowed_listings: set[str] = set()
         self._check_counts = Counter[tuple[int, int, bytes]]()  # by device, inode and glob pattern
@@ -89,7 +98,8 @@ class InputAllowlist:
         Call this once for each input, because each file may be checked only a few times. Begin with
         the directory listings, because allowing one also allows the files in it.
         """
-        if _is_oversized(recorded):
+        name_length = len(recorded.name) + len(recorded.pattern)
+        if len(recorded.states) > MAX_STATES or name_length > MAX_NAME_CHARS:
             return False
 
         match recorded.kind:
@@ -160,31 +170,20 @@ class InputAllowlist:
         if not listed:
             return set()
 
-        mentioned = self._mentioned_variable_names()
+        # Names are put in upper case, because a field ``data_dir`` may be filled from DATA_DIR.
+        mentioned = set(self._mentioned.possible_variables())
+        mentioned.update(text.upper() for text in self._mentioned.possible_names())
+        mentioned.update(name.upper() for name in self._input_checker.read_settings())
+
         readable = (name for name in listed if self._may_read_variable(name, mentioned))
         # A secret is never allowed, since the writer could test guesses against it.
         return {name for name in readable if not is_secret(name, os.getenv(name))}
-
-    def _mentioned_variable_names(self) -> set[str]:
-        """Return the names in our own call that may stand for environment variables.
-
-        Names are put in upper case, because a field ``data_dir`` may be filled from DATA_DIR.
-        """
-        names = set(self._mentioned.possible_variables())
-        names.update(text.upper() for text in self._mentioned.possible_names())
-        names.update(name.upper() for name in self._input_checker.read_settings())
-        return names
 
     def _may_read_variable(self, name: str, mentioned_names: set[str]) -> bool:
         """Return whether our code, Python or a library might read an environment variable."""
         if name.upper() in mentioned_names or environment.READ_BY_PYTHON.fullmatch(name):
             return True
         return self._is_api_client_setting(name) or self._is_unset_library_setting(name)
-
-    def _read_allowed_settings(self) -> list[str | None]:
-        """Return the values of the allowed environment variables that may be settings."""
-        names = filter(environment.may_be_setting, self._allowed_variables)
-        return [os.getenv(name) for name in names]
 
     def _is_unset_library_setting(self, name: str) -> bool:
         """Return whether a variable is unset, and named after a library that the call may use.
@@ -232,13 +231,9 @@ class InputAllowlist:
             return True
         if path in self._companion_files or path in self._files_in_allowed_listings:
             return True
-        return self._matches_template(recorded, path)
 
-    def _matches_template(self, recorded: Input, path: str) -> bool:
-        """Return whether a file matches a string of the call such as ``f"part_{i}.csv"``.
-
-        The call must also mention the file's directory. Hidden files never match.
-        """
+        # The file may match a string of the call such as ``f"part_{i}.csv"``. The call must also
+        # mention the file's directory. Hidden files never match.
         directory, name = os_path.split(os.fsdecode(recorded.name))
         if name.startswith(".") or _contains_user_home(os_path.dirname(path)):
             return False
@@ -266,8 +261,13 @@ class InputAllowlist:
         if not self._is_named_by_call(recorded, path):
             return False
 
+        # ``rglob("*.csv")`` is recorded as "**/*.csv", but the code has only "*.csv".
         pattern = os.fsdecode(recorded.pattern)
-        pattern_in_code = self._pattern_as_in_code(pattern, path)
+        may_recurse = "rglob" in self._mentioned.identifiers or "**" in self._known_segments
+        if may_recurse or self._mentioned.directory_above(path):
+            pattern_in_code = pattern.removeprefix("**/")
+        else:
+            pattern_in_code = pattern
         if self._glob_patterns.isdisjoint([pattern, pattern_in_code]):
             return False  # our call mentions neither spelling of the pattern
 
@@ -275,34 +275,19 @@ class InputAllowlist:
         if is_recursive and not files.is_searchable(path):
             return False
 
-        if self._may_read_matches(pattern_in_code):
-            self._allow_matching_files(path, pattern)
+        # If our call spells out a pattern like "*.csv", it may read the files that match. Hidden
+        # files are left out, unless the pattern asks for them.
+        matches_every_file = pattern_in_code == "*"
+        may_read_matches = not matches_every_file and any(
+            text.endswith(pattern_in_code) for text in self._call_strings
+        )
+        if may_read_matches:
+            listing = Listing(path, pattern)
+            names = listing.names()
+            if not files.is_hidden(pattern):
+                names = [name for name in names if not files.is_hidden(name)]
+            self._files_in_allowed_listings.update(listing.paths_of(names))
         return True
-
-    def _may_read_matches(self, pattern: str) -> bool:
-        """Return whether our call spells out a pattern like "*.csv", and so may read its files."""
-        matches_every_file = pattern == "*"
-        if matches_every_file:
-            return False
-        return any(text.endswith(pattern) for text in self._call_strings)
-
-    def _allow_matching_files(self, directory: str, pattern: str) -> None:
-        """Allow the files that match a pattern, but no hidden ones unless it asks for them."""
-        listing = Listing(directory, pattern)
-        names = listing.names()
-        if not files.is_hidden(pattern):
-            names = [name for name in names if not files.is_hidden(name)]
-        self._files_in_allowed_listings.update(listing.paths_of(names))
-
-    def _pattern_as_in_code(self, recorded_pattern: str, directory: str) -> str:
-        """Return a glob pattern as the call's own code would spell it.
-
-        For example, ``rglob("*.csv")`` is recorded as "**/*.csv", but the code has only "*.csv".
-        """
-        may_recurse = "rglob" in self._mentioned.identifiers or "**" in self._known_segments
-        if may_recurse or self._mentioned.directory_above(directory):
-            return recorded_pattern.removeprefix("**/")
-        return recorded_pattern
 
     def _safe_absolute_path(self, recorded: Input) -> str | None:
         """Return the absolute path of an input, or None if the path must never be checked."""
@@ -359,25 +344,6 @@ class InputAllowlist:
                 if path is not None:
                     companions.update(files.companion_files(path))
         return companions
-
-
-def _is_oversized(recorded: Input) -> bool:
-    """Return whether an input has too many states, or too long a name, to be checked."""
-    name_length = len(recorded.name) + len(recorded.pattern)
-    return len(recorded.states) > MAX_STATES or name_length > MAX_NAME_CHARS
-
-
-def _with_file_names_inside(texts: set[str]) -> set[str]:
-    """Add the words that may name files, such as "data/a.txt" in the command "sort data/a.txt"."""
-    return texts | {word for text in texts for word in text.split() if "." in word}
-
-
-def _path_segments_in(texts: set[str]) -> set[str]:
-    """Return the segments from which code with these strings may join a path."""
-    segments = {segment for text in texts for segment in text.split("/")}
-    segments.update(files.working_directory().split("/"))
-    segments.update(("", os.curdir, os.pardir))
-    return segments
 
 
 def _is_public_system_file(path: str) -> bool:
