@@ -105,21 +105,13 @@ def _guess_role(cls: type, name: str) -> AttributeRole:
     # The program may read a public attribute directly, without the method that would fill it.
     if not name.startswith("_"):
         return AttributeRole.STATE
-    return _guess_role_of_private(cls, name)
 
-
-def _guess_role_of_private(cls: type, name: str) -> AttributeRole:
-    """Decide whether a private attribute is state or a cache, from how the methods write to it.
-
-    There are three kinds of cache:
-
-    - A lazy value is loaded on first use.
-    - A memo is a dict of earlier results.
-    - Metadata is what a library adds to a finished object, such as the time of its last use.
-    """
-    if _is_only_loaded_lazily(cls, name) or _is_behind_cython_property(cls, name):
+    # For a private attribute, go by how the methods write to it. A lazy value is loaded on first
+    # use, and a memo is a dict that only stores the results that it has not found.
+    is_only_loaded_lazily = _writes_other_than_resets(cls, name) == {_WriteKind.LAZY_LOAD}
+    if is_only_loaded_lazily or _is_behind_cython_property(cls, name):
         return AttributeRole.LAZY_VALUE
-    if _only_stores_what_is_missing(cls, name):
+    if _writes_other_than_resets(cls, name) and not _may_be_mutated(cls, name):
         return AttributeRole.MEMO
     if not is_user_code(cls) and _is_added_after_construction(cls, name):
         return AttributeRole.METADATA
@@ -129,15 +121,6 @@ def _guess_role_of_private(cls: type, name: str) -> AttributeRole:
 def _may_be_mutated(cls: type, name: str) -> bool:
     """Return whether a method may change an attribute other than by filling or resetting it."""
     return bool(_write_kinds(cls, name) & _POSSIBLE_MUTATIONS)
-
-
-def _is_only_loaded_lazily(cls: type, name: str) -> bool:
-    return _writes_other_than_resets(cls, name) == {_WriteKind.LAZY_LOAD}
-
-
-def _only_stores_what_is_missing(cls: type, name: str) -> bool:
-    """Return whether a class writes to an attribute, but only to store what it has not found."""
-    return bool(_writes_other_than_resets(cls, name)) and not _may_be_mutated(cls, name)
 
 
 def _writes_other_than_resets(cls: type, name: str) -> frozenset[_WriteKind]:
@@ -300,7 +283,19 @@ def _is_loaded_by_each_reader(cls: type, name: str) -> bool:
     model, and ``predict`` expects to find it.
     """
     methods = [code for code in _user_methods(cls) if code.co_name not in _CONSTRUCTORS]
-    loaders, readers = _find_loaders_and_readers(methods, name)
+
+    # Find the methods that load a value into the attribute, and those that only read it.
+    loaders = []
+    readers = []
+    for method in methods:
+        if not _may_use_attribute_of_self(method, name):
+            continue
+
+        writes = set(_classify_writes(method, name, is_user_class=True))
+        if writes & _LOADS:
+            loaders.append(method)
+        elif not writes:
+            readers.append(method)
     if not loaders:
         return False
 
@@ -308,19 +303,6 @@ def _is_loaded_by_each_reader(cls: type, name: str) -> bool:
     if other_writes:
         return False  # some method changes the attribute in another way, so it is real state
 
-    return _public_readers_check_first(methods, loaders=loaders, readers=readers)
-
-
-def _public_readers_check_first(
-    methods: list[CodeType], *, loaders: list[CodeType], readers: list[CodeType]
-) -> bool:
-    """Return whether each public method that reads an attribute checks whether it is loaded.
-
-    Args:
-        methods: All methods of the class.
-        loaders: The methods that load a value into the attribute.
-        readers: The methods that only read the attribute.
-    """
     checkers = [method for method in methods if _checks_before_loading(method, loaders)]
     if not checkers:
         return False
@@ -337,24 +319,6 @@ def _public_readers_check_first(
 def _checks_before_loading(method: CodeType, loaders: Sequence[CodeType]) -> bool:
     """Return whether a method has code such as ``if self.model is None: self.load()``."""
     return any(checks_before_writing(method, loader) for loader in loaders)
-
-
-def _find_loaders_and_readers(
-    methods: Sequence[CodeType], name: str
-) -> tuple[list[CodeType], list[CodeType]]:
-    """Return the methods that load a value into ``self.<name>``, and those that only read it."""
-    loaders = []
-    readers = []
-    for method in methods:
-        if not _may_use_attribute_of_self(method, name):
-            continue
-
-        writes = set(_classify_writes(method, name, is_user_class=True))
-        if writes & _LOADS:
-            loaders.append(method)
-        elif not writes:
-            readers.append(method)
-    return loaders, readers
 
 
 def _with_callers(callees: Sequence[CodeType], methods: Sequence[CodeType]) -> set[CodeType]:
@@ -468,7 +432,9 @@ def _classify_use(
         is_user_class: Whether the user has written the class.
     """
     if use.access is not Access.WRITE:
-        return _WriteKind.MUTATE if _calls_mutating_method(use) else None
+        path = use.full_attribute_path  # ("_model", "fit") for ``self._model.fit(x)``
+        calls_mutating_method = len(path) > 1 and _MUTATING_METHOD.fullmatch(path[-1])
+        return _WriteKind.MUTATE if calls_mutating_method else None
 
     name, *parts = use.full_attribute_path
     if not parts:  # ``self._model = ...``
@@ -477,40 +443,24 @@ def _classify_use(
             method, name, is_after_check=is_after_check, is_user_class=is_user_class
         )
     if parts[0] == SUBSCRIPT:  # ``self._squares[key] = ...``
-        return _classify_item_assignment(method, index, always_runs=always_runs)
-    if is_user_class and _assigns_part_from_arguments(method, use.full_attribute_path):
-        return _WriteKind.MUTATE  # ``self._model.limit = limit``
+        uses = [each for each, _ in _uses_in_order(method)]
+        if _follows_check(method, always_runs=always_runs) and _stores_memo_item(uses, index):
+            return _WriteKind.MEMOIZE
+        return _WriteKind.MUTATE
+
+    # Assigning a part, as in ``self._model.limit = x``, is a real change only if it stores one of
+    # the method's arguments.
+    assigns_item = parts[-1] == SUBSCRIPT  # ``self._model.limits[key] = x``
+    written_name = name if assigns_item else parts[-1]
+    if is_user_class and _assigns_from_arguments(method, written_name):
+        return _WriteKind.MUTATE
     return None
-
-
-def _calls_mutating_method(use: Use) -> bool:
-    """Return whether the use of an attribute is like ``self._model.fit(x)``."""
-    path = use.full_attribute_path  # ("_model", "fit")
-    return len(path) > 1 and bool(_MUTATING_METHOD.fullmatch(path[-1]))
 
 
 def _uses_in_order(method: CodeType) -> list[tuple[Use, bool]]:
     """Return each use of a variable in a method, with whether every call gets to that use."""
     events = analyze(method).events
     return [(action, always_runs) for action, always_runs in events if isinstance(action, Use)]
-
-
-def _classify_item_assignment(method: CodeType, index: int, *, always_runs: bool) -> _WriteKind:
-    """Classify ``self.table[key] = value``, which is at ``index`` among the method's uses."""
-    uses = [use for use, _ in _uses_in_order(method)]
-    if _follows_check(method, always_runs=always_runs) and _stores_memo_item(uses, index):
-        return _WriteKind.MEMOIZE
-    return _WriteKind.MUTATE
-
-
-def _assigns_part_from_arguments(method: CodeType, path: Sequence[str]) -> bool:
-    """Return whether a write like ``self._model.limit = x`` stores one of the method's arguments.
-
-    Only then is it a real change. ``path`` is the left side, here ``("_model", "limit")``.
-    """
-    assigns_item = path[-1] == SUBSCRIPT  # ``self._model.limits[key] = x``
-    written_name = path[0] if assigns_item else path[-1]
-    return _assigns_from_arguments(method, written_name)
 
 
 def _follows_check(method: CodeType, *, always_runs: bool) -> bool:
@@ -560,19 +510,16 @@ def _stores_memo_item(uses: Sequence[Use], write_index: int) -> bool:
     is_also_read = any(
         use.access is not Access.WRITE and use.attribute_path in lookups for use in uses
     )
-    return is_also_read and not _stores_length(uses, write_index)
-
-
-def _stores_length(uses: Sequence[Use], write_index: int) -> bool:
-    """Return whether a write looks like ``self._ids[word] = len(self._ids)``.
-
-    Such a table is not a cache, because each value depends on what was stored before.
-    """
-    # The uses in that statement are, in order: ``len``, its argument, and the write.
-    if write_index < 2:
+    if not is_also_read:
         return False
+
+    # With ``self._ids[word] = len(self._ids)``, the table is not a cache, since each value depends
+    # on what was stored before. The uses there are ``len``, its argument, and then the write.
+    if write_index < 2:
+        return True
     callee = uses[write_index - 2]
-    return callee.name == "len" and callee.is_global
+    stores_length = callee.name == "len" and callee.is_global
+    return not stores_length
 
 
 @lru_cache(MAX_CLASSES)

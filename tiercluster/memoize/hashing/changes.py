@@ -114,13 +114,7 @@ def is_mutated(before: Fingerprint, after: Fingerprint, assigned: Collection[str
     """
     if before.digest_without_caches != after.digest_without_caches:
         return True
-    return _has_overwritten_cache(before, after, assigned)
 
-
-def _has_overwritten_cache(
-    before: Fingerprint, after: Fingerprint, assigned: Collection[str]
-) -> bool:
-    """Return whether a function has replaced a cached value, or has assigned a cached property."""
     for entry_id, entry in _new_or_changed_entries(before, after).items():
         # A real cache only gains entries. Only metadata, such as a timestamp, may be overwritten.
         old_entry = before.cache_entries.get(entry_id)
@@ -238,19 +232,14 @@ def _changed_counters(before: Fingerprint, after: Fingerprint) -> list[str]:
         if old.class_name != new.class_name or old.names != new.names:
             return []  # the structure has changed, so the objects cannot be compared
 
-        changes = _changed_attributes(old, new)
+        attributes = zip(old.names, old.descriptions, new.descriptions, strict=True)
+        changes = {
+            name: (old_value, new_value)
+            for name, old_value, new_value in attributes
+            if type(name) is str and digest_of(old_value) != digest_of(new_value)
+        }
         if changes:
             value_types = {type(value) for old_and_new in changes.values() for value in old_and_new}
             are_all_numbers = value_types <= {int, float}
             return [f"{old.class_name}.{name}" for name in changes] if are_all_numbers else []
     return []
-
-
-def _changed_attributes(old: ObjectSnapshot, new: ObjectSnapshot) -> dict[str, tuple[Any, Any]]:
-    """Return the old and the new value of each attribute that differs between two snapshots."""
-    attributes = zip(old.names, old.descriptions, new.descriptions, strict=True)
-    return {
-        name: (old_value, new_value)
-        for name, old_value, new_value in attributes
-        if type(name) is str and digest_of(old_value) != digest_of(new_value)
-    }

@@ -200,20 +200,17 @@ class Settings:
                 continue
 
             if not self._is_setting(cls, name, role, value):
-                self._collect_external_objects(value, role)  # it may still hold a mock or a hook
+                # Internal state may still hold the user's mocks and hooks, to be hashed later.
+                if role in (AttributeRole.STATE, AttributeRole.CACHED_PROPERTY):
+                    self.external_objects += _find_user_and_native_objects(
+                        value, self._client_class, MAX_DEPTH
+                    )
                 continue
 
             setting = self._describe_attribute(name, value)
             if setting is not None:  # None stands for a lock, a pool or the like
                 description.append([name, setting])
         return description
-
-    def _collect_external_objects(self, internal_state: Any, role: AttributeRole) -> None:
-        """Collect the user's mocks and hooks in a client's internal state, to be hashed later."""
-        if role in (AttributeRole.STATE, AttributeRole.CACHED_PROPERTY):
-            self.external_objects += _find_user_and_native_objects(
-                internal_state, self._client_class, MAX_DEPTH
-            )
 
     def _is_setting(self, owner: type, name: str, role: AttributeRole, value: Any) -> bool:
         """Guess whether an attribute in an API client is a setting, which belongs in a cache key.
@@ -278,7 +275,15 @@ class Settings:
             return "provider"
 
         if name.endswith("mounts") and type(value) is dict:
-            return self._describe_value(_mounts_without_proxies(value))
+            # This is an httpx client's table of transports by URL pattern. Each proxy variable in
+            # the environment adds an entry: None, or a transport with a ``_pool``. Proxies do not
+            # affect the server's answers, so they must not affect the key.
+            mounts = {
+                url_pattern: transport
+                for url_pattern, transport in value.items()
+                if transport and not hasattr(transport, "_pool")
+            }
+            return self._describe_value(mounts)
         return self._describe_value(value)
 
     def _describe_value(self, value: Any) -> Any:
@@ -335,33 +340,17 @@ def _roles_of_possible_settings(cls: type, names: tuple[str, ...]) -> dict[str, 
     for name in names:
         if name in added_by_application:
             roles[name] = AttributeRole.STATE  # its meaning is unknown, so it has to be hashed
-        elif not _TRANSPORT_OPTION().search(name):
-            roles[name] = _role_of_library_attribute(cls, name)
+        elif _TRANSPORT_OPTION().search(name):
+            continue
+        elif _POOL_NAME().search(name):
+            roles[name] = AttributeRole.IRRELEVANT  # connection pools never affect the answers
+        else:
+            role = cache_roles(cls, (name,)).get(name, AttributeRole.STATE)
+            if role is AttributeRole.METADATA:
+                # What a library adds to a finished client may well be a setting.
+                role = AttributeRole.STATE
+            roles[name] = role
     return roles
-
-
-def _role_of_library_attribute(cls: type, name: str) -> AttributeRole:
-    """Return whether an attribute of a client library's class is state, a cache or a pool."""
-    if _POOL_NAME().search(name):
-        return AttributeRole.IRRELEVANT  # connection pools never affect the answers
-
-    role = cache_roles(cls, (name,)).get(name, AttributeRole.STATE)
-    if role is AttributeRole.METADATA:
-        return AttributeRole.STATE  # what a library adds to a finished client may well be a setting
-    return role
-
-
-def _mounts_without_proxies(mounts: dict[Any, Any]) -> dict[Any, Any]:
-    """Return an httpx client's table of transports by URL pattern, without the entries for proxies.
-
-    Each proxy variable in the environment adds an entry: None, or a transport with a ``_pool``.
-    Proxies do not affect the server's answers, so they must not affect the key.
-    """
-    return {
-        url_pattern: transport
-        for url_pattern, transport in mounts.items()
-        if transport and not hasattr(transport, "_pool")
-    }
 
 
 def _is_software_header(header: object, value: object) -> bool:
@@ -479,11 +468,17 @@ def _cookies_to_hash(jar: Any, function: str) -> dict[_CookieId, str]:
     the new value, each call would change the key of the next one. So a cookie that this function
     has received is hashed with the value that it had before.
     """
-    _watch_jar_during_call(jar)
+    # Register the jar, so that `receiving_cookies` watches it while the function runs.
+    scope = current_scope.get()
+    if scope:
+        scope.jars[id(jar)] = jar
 
     with jar._cookies_lock:
         # Another thread may be running the function, and may have received cookies already.
-        _record_cookies_of_running_call(jar, function)
+        for running in list(_jars_in_use):
+            if running.jar is jar and running.function == function:
+                running.record_received_cookies()
+                break
 
         values = {}
         for cookie in jar:
@@ -496,21 +491,6 @@ def _cookies_to_hash(jar: Any, function: str) -> dict[_CookieId, str]:
                 continue  # a load balancer or a CDN has set it
             values[_cookie_id(cookie)] = value
         return values
-
-
-def _watch_jar_during_call(jar: Any) -> None:
-    """Register a cookie jar, so that `receiving_cookies` watches it while the function runs."""
-    scope = current_scope.get()
-    if scope:
-        scope.jars[id(jar)] = jar
-
-
-def _record_cookies_of_running_call(jar: Any, function: str) -> None:
-    """If another call of the function is using the jar, record the cookies it has got so far."""
-    for running in list(_jars_in_use):
-        if running.jar is jar and running.function == function:
-            running.record_received_cookies()
-            return
 
 
 def _cookie_id(cookie: Any) -> _CookieId:

@@ -92,7 +92,15 @@ class Nesting(NamedTuple):
             return False
         if isinstance(sample, tuple):
             return False  # a cycle of tuples must pass through a mutable object, where we catch it
-        return _may_share_objects(group, enclosing_of_same_type)
+
+        # The answer affects the hash, so it must be the same in every process. But two equal
+        # hashable values may be one object here, and two elsewhere. So always say yes for those.
+        if isinstance(sample, Hashable):
+            return True
+
+        group_ids = set(map(id, group))
+        other_ids = map(id, chain.from_iterable(enclosing_of_same_type))
+        return not group_ids.isdisjoint(other_ids)
 
 
 def batches(items: Collection[Any], size: int = BATCH_ROWS) -> Iterator[Column]:
@@ -100,18 +108,6 @@ def batches(items: Collection[Any], size: int = BATCH_ROWS) -> Iterator[Column]:
     remaining = iter(items)
     while batch := list(islice(remaining, size)):
         yield batch
-
-
-def _may_share_objects(group: Column, other_groups: list[Column]) -> bool:
-    """Return whether an object in ``group`` may also be in other groups of the same type."""
-    # The answer affects the hash, so it must be the same in every process. But two equal hashable
-    # values may be one object here, and two objects elsewhere. So always say yes for those.
-    if isinstance(group[0], Hashable):
-        return True
-
-    group_ids = set(map(id, group))
-    other_ids = map(id, chain.from_iterable(other_groups))
-    return not group_ids.isdisjoint(other_ids)
 
 
 def group_by_type(items: Column) -> tuple[bytes, list[Column]]:
@@ -148,14 +144,11 @@ def split_into_columns(group: Column, max_length: int) -> list[Column] | None:
     if cls in (list, tuple, dict, set, frozenset):
         return _split_containers(cls, group, max_length)
     if cls in SCALARS:
-        return _split_containers(tuple, _constructor_arguments(group), max_length)
+        # Pickling a date, time or Decimal gives (constructor, arguments).
+        reductions = map(methodcaller("__reduce_ex__", 4), group)
+        constructor_arguments = list(map(itemgetter(1), reductions))
+        return _split_containers(tuple, constructor_arguments, max_length)
     return _split_numpy_values(group)
-
-
-def _constructor_arguments(scalars: Column) -> Column:
-    """Return, for each date, time or Decimal, the tuple of arguments that recreates it."""
-    reductions = map(methodcaller("__reduce_ex__", 4), scalars)  # each is (constructor, arguments)
-    return list(map(itemgetter(1), reductions))
 
 
 def _split_numpy_values(group: Column) -> list[Column] | None:
@@ -204,9 +197,19 @@ def _split_arrays(arrays: Column) -> list[Column] | None:
     """
     if not _have_same_numeric_dtype(arrays):
         return None
-    if _are_large_on_average(arrays):
+
+    total_bytes = sum(map(attrgetter("nbytes"), arrays))
+    if total_bytes > MAX_ARRAY_BYTES * len(arrays):
         return None  # they are quicker to hash one by one, without copying them
-    return [[arrays[0].dtype.str, _digest_of_layouts(arrays), _digest_of_array_data(arrays)]]
+
+    # A layout is an array's shape, and whether it is in Fortran order.
+    dtype_name = arrays[0].dtype.str
+    layouts_digest = digest_of(list(map(attrgetter("shape", "flags.fnc"), arrays)))
+
+    # Copy only a few arrays at a time.
+    to_bytes = type(arrays[0]).tobytes
+    data_digest = digest(b"".join(map(to_bytes, batch)) for batch in batches(arrays, BATCH_LARGE))
+    return [[dtype_name, layouts_digest, data_digest]]
 
 
 def _have_same_numeric_dtype(arrays: Column) -> bool:
@@ -219,22 +222,6 @@ def _have_same_numeric_dtype(arrays: Column) -> bool:
     # Dtypes compare equal even if their metadata or field names differ.
     has_extras = any(map(attrgetter("metadata"), dtypes)) or any(map(attrgetter("names"), dtypes))
     return not has_extras
-
-
-def _are_large_on_average(arrays: Column) -> bool:
-    total_bytes: int = sum(map(attrgetter("nbytes"), arrays))
-    return total_bytes > MAX_ARRAY_BYTES * len(arrays)
-
-
-def _digest_of_layouts(arrays: Column) -> bytes:
-    """Hash the shape of each array, and whether it is in Fortran order."""
-    return digest_of(list(map(attrgetter("shape", "flags.fnc"), arrays)))
-
-
-def _digest_of_array_data(arrays: Column) -> bytes:
-    """Hash the bytes of all arrays, copying only a few arrays at a time."""
-    to_bytes = type(arrays[0]).tobytes
-    return digest(b"".join(map(to_bytes, batch)) for batch in batches(arrays, BATCH_LARGE))
 
 
 def _flatten(containers: Iterable[Iterable[Any]]) -> Column:
@@ -270,18 +257,14 @@ def containers_in_plain_rows(rows: Column) -> Column | None:
         if item_count > MAX_COLUMN_LENGTH_PER_ROW * len(rows):
             return None
 
-        lists_and_dicts += _without_tuples(containers) if tuple in container_types else containers
-        level = _items_in(containers)
+        if tuple in container_types:
+            lists_and_dicts += filterfalse(tuple.__instancecheck__, containers)
+        else:
+            lists_and_dicts += containers
+
+        # This quickly lists all that the containers hold. String keys may be left out.
+        level = gc.get_referents(*containers)
     return None
-
-
-def _without_tuples(containers: Column) -> Iterable[Any]:
-    return filterfalse(tuple.__instancecheck__, containers)
-
-
-def _items_in(containers: Column) -> Column:
-    """Quickly list all that some lists, dicts and tuples hold. String keys may be left out."""
-    return gc.get_referents(*containers)
 
 
 def serialize_quickly(rows: Column) -> bytes:
@@ -417,15 +400,10 @@ def digest_of_object_array(array: Any, hash_elements: Callable[[Column], bytes])
     views = _hashed_views_of(array)
     layout = _layout_of(array)
     remembered_digest = views.find_digest(array, layout)
-    return remembered_digest or _hash_and_remember(array, hash_elements, views, layout)
+    if remembered_digest:
+        return remembered_digest
 
-
-def _hash_and_remember(
-    array: Any, hash_elements: Callable[[Column], bytes], views: _HashedViews, layout: _Layout
-) -> bytes:
-    """Hash an array of Python objects, and store the hash in ``views`` if they are immutable."""
     views.forget(array, layout)
-
     copy = array.flatten()
     array_digest, are_immutable = _hash_objects(copy.tolist(), hash_elements)
     if are_immutable:
@@ -445,10 +423,16 @@ def _hash_objects(elements: Column, hash_elements: Callable[[Column], bytes]) ->
 
 def _hashed_views_of(array: Any) -> _HashedViews:
     """Return the remembered hashes for all views of the memory behind a numpy array."""
-    owner = _owner_of_memory(array)
+    # Find the original array from which a view was taken.
+    owner = array
+    while type(owner.base) is type(array):
+        owner = owner.base
+
     views = _views.get(id(owner))
     if views is None:
-        _forget_views_when_collected(owner)
+        # Drop the hashes when the array is garbage collected.
+        finalizer = finalize(owner, _views.pop, id(owner), None)
+        finalizer.atexit = False
     elif views.element_count <= MAX_COPIES * owner.size:
         return views
 
@@ -456,20 +440,6 @@ def _hashed_views_of(array: Any) -> _HashedViews:
     views = _HashedViews()
     _views[id(owner)] = views
     return views
-
-
-def _owner_of_memory(array: Any) -> Any:
-    """Return the original array from which a view was taken, or else the array itself."""
-    owner = array
-    while type(owner.base) is type(array):
-        owner = owner.base
-    return owner
-
-
-def _forget_views_when_collected(owner: Any) -> None:
-    """Arrange to drop the hashes of an array's views when the array is garbage collected."""
-    finalizer = finalize(owner, _views.pop, id(owner), None)
-    finalizer.atexit = False
 
 
 def _are_immutable(elements: Column, types: set[type]) -> bool:

@@ -311,15 +311,13 @@ class _SharingTracker:
         ids = map(id, mutable_objects)
         first_indexes = list(map(self._first_index_by_id.setdefault, ids, count(start)))
         all_are_distinct = len(self._first_index_by_id) == len(self._occurrences)
-        return [] if all_are_distinct else _find_repeats(first_indexes, start)
+        if all_are_distinct:
+            return []
 
-
-def _find_repeats(first_indexes: list[int], start: int) -> list[tuple[int, int]]:
-    """Return each ``(index, first_index)`` whose two numbers differ, counting from ``start``."""
-    # Hot path: the loops run in C.
-    is_repeat = map(ne, first_indexes, count(start))
-    index_pairs = enumerate(first_indexes, start)
-    return list(compress(index_pairs, is_repeat))
+        # An object is a repeat if its own index differs from that of its first occurrence.
+        is_repeat = map(ne, first_indexes, count(start))
+        index_pairs = enumerate(first_indexes, start)
+        return list(compress(index_pairs, is_repeat))
 
 
 class Hasher:
@@ -439,18 +437,14 @@ class Hasher:
             raise_wrapped_interrupt(error)
             raise TypeError(f"{type(error).__name__}: {error}") from error
 
-        if self._graph.numbered:  # the objects whose identity matters
-            self._remember_for_later_arguments(self._graph.numbered)
+        # Make the call's later arguments refer to the objects whose identity matters, instead of
+        # describing them. ``f(a, a)`` then gets another key than ``f(a, copy(a))``.
+        numbered = self._graph.numbered
+        if numbered:
+            self._earlier_objects += numbered  # so that no other object can get one of their ids
+            for obj in numbered:
+                self._earlier_descriptions[id(obj)] = ["earlier", len(self._earlier_descriptions)]
         return fingerprint
-
-    def _remember_for_later_arguments(self, objects: list[Any]) -> None:
-        """Make the call's later arguments refer to these objects, instead of describing them.
-
-        ``f(a, a)`` then gets another key than ``f(a, b)``, even if ``b`` is a copy of ``a``.
-        """
-        self._earlier_objects += objects  # so that no other object can get one of their ids
-        for value in objects:
-            self._earlier_descriptions[id(value)] = ["earlier", len(self._earlier_descriptions)]
 
     # --- the walk -------------------------------------------------------------------------------
 
@@ -600,17 +594,13 @@ class Hasher:
             if not self._tolerate_error(error, value):
                 raise
 
-            return self._describe_skipped(value, error)
+            # A library's object that holds such a value, like a socket, is probably a connection.
+            # Record that object, so that all of its state is left out of the hash.
+            connection = self._context.possible_connection
+            if connection is not None:
+                self._connections.setdefault(id(connection), _Connection(connection, error))
 
-    def _describe_skipped(self, value: Any, error: Exception) -> list[Any]:
-        """Describe a value that cannot be hashed, such as a socket, by its class alone."""
-        # A library's object that holds such a value is probably a connection, as to a database.
-        # Record that object, so that all of its state is left out of the hash.
-        connection = self._context.possible_connection
-        if connection is not None:
-            self._connections.setdefault(id(connection), _Connection(connection, error))
-
-        return ["unseen", self.describe_any_class(type(value))]
+            return ["unseen", self.describe_any_class(type(value))]
 
     def _tolerate_error(self, error: Exception, value: Any) -> bool:
         """Return whether to skip a value that cannot be hashed, instead of raising the error."""
@@ -726,7 +716,10 @@ class Hasher:
         for text in filterfalse(known_to_name_nothing.__contains__, texts):
             variables = variables_in(text) if "$" in text else None
             if variables:
-                self._record_variables(variables)
+                self._graph.environment += [
+                    (name, value) for name, value in variables if value is not None
+                ]
+                self._require_rehashing()  # a variable may change although the string does not
                 continue
 
             path = data_path_in(text)
@@ -737,11 +730,6 @@ class Hasher:
 
         if texts and len(self.paths) > MAX_PATHS:
             raise TooLarge(f"it refers to more than {MAX_PATHS:,} files")
-
-    def _record_variables(self, variables: Iterable[tuple[str, str | None]]) -> None:
-        """Make the key depend on the environment variables that a string names, if they are set."""
-        self._graph.environment += [(name, value) for name, value in variables if value is not None]
-        self._require_rehashing()  # a variable may change although the string does not
 
     # --- values that are hashed separately ------------------------------------------------------
 
@@ -819,27 +807,19 @@ class Hasher:
         self._graph.mutable_objects.append(value)  # to notice if it occurs twice
 
         # The value itself does not change, but the files and code that it refers to may.
-        self._record_inputs_of(constant)
-        code_labels = self._record_code_in(constant)
-        return ["declared", constant.digest, code_labels]
-
-    def _record_inputs_of(self, constant: Constant) -> None:
-        """Record the environment variables, libraries, files etc. that a constant refers to."""
         self._graph.environment += [
             (name, os.environ.get(name)) for name in constant.environment_variables
         ]
         self.modules.update(constant.modules)
         self._merge_findings(constant)
 
-    def _record_code_in(self, constant: Constant) -> list[str]:
-        """Record a constant's functions and classes, to hash their code. Return their labels."""
-        labels = []
+        code_labels = []
         for name, weak_reference in constant.definitions:
             definition = weak_reference()
             if isinstance(definition, type):
                 register_if_copied(definition)  # needed to unpickle its instances in a result
-            labels.append(self._add_definition(definition, name))
-        return labels
+            code_labels.append(self._add_definition(definition, name))
+        return ["declared", constant.digest, code_labels]
 
     # --- many values at once --------------------------------------------------------------------
 
@@ -909,26 +889,18 @@ class Hasher:
 
         classes = set(map(type, items))
         if classes <= PRIMITIVES:
-            return self._describe_primitives(items, classes)
+            if str in classes:
+                items = list(self._process_library_strings(items))
+            return ["leaves", self._hash_primitives(items, classes)]
         if len(classes) > columns.MAX_KINDS:
             return self._describe_one_by_one(items, max_depth)
         if len(classes) > 1:
-            return self._describe_mixed_types(items, max_depth, nesting)
+            group_numbers, groups = columns.group_by_type(items)
+            descriptions = [self._describe_column(group, max_depth, nesting) for group in groups]
+            return ["kinds", group_numbers, *descriptions]
 
         bulk_description = self._describe_group(items, max_depth, nesting)
         return bulk_description or self._describe_one_by_one(items, max_depth)
-
-    def _describe_primitives(self, primitives: Column, classes: set[type]) -> list[Any]:
-        """Describe many numbers, strings and the like by a single hash."""
-        if str in classes:
-            primitives = list(self._process_library_strings(primitives))
-        return ["leaves", self._hash_primitives(primitives, classes)]
-
-    def _describe_mixed_types(self, items: Column, max_depth: int, nesting: Nesting) -> list[Any]:
-        """Describe values of several types, by splitting them into one list for each type."""
-        group_numbers, groups = columns.group_by_type(items)
-        descriptions = [self._describe_column(group, max_depth, nesting) for group in groups]
-        return ["kinds", group_numbers, *descriptions]
 
     def _describe_one_by_one(self, items: Column, max_depth: int) -> list[Any]:
         """Describe many values for which there is no bulk method."""
@@ -1008,15 +980,9 @@ class Hasher:
         if cls not in BUILT_IN_TYPES and self._find_hash_by_class(group[0]):
             return True  # the user's ``hash_by`` option says how to hash them
 
-        return cls is dict and self._has_forbidden_globals(group)
-
-    def _has_forbidden_globals(self, dicts: Column) -> bool:
-        """Return whether a library's object holds a module's ``globals()`` among these dicts.
-
-        `_describe_dict` has to refuse such a dict.
-        """
+        # `_describe_dict` has to refuse a module's ``globals()`` that a library's object holds.
         is_inside_library_object = self._context is not _IN_USER_DATA
-        return is_inside_library_object and _any_has_key(dicts, "__builtins__")
+        return cls is dict and is_inside_library_object and _any_has_key(group, "__builtins__")
 
     def _split_records(self, records: Column, max_length: int) -> list[Column] | None:
         """Split instances of a plain data class into lists of their attribute names and values.
@@ -1025,7 +991,11 @@ class Hasher:
         the instances must be hashed one by one after all.
         """
         cls: type = type(records[0])
-        if not _may_be_split(records, max_length):
+        if has_instance_dict(cls) and _any_has_key(map(vars, records), ALIAS):
+            return None  # an instance of ``Box[int]`` also needs its type argument hashed
+
+        has_too_many_items = issubclass(cls, dict | tuple) and sum(map(len, records)) > max_length
+        if has_too_many_items:
             return None
 
         try:
@@ -1041,16 +1011,16 @@ class Hasher:
         # Without ``__eq__``, code can tell an object from an equal copy. So each object gets a
         # serial number, by which it is recognized if it occurs again.
         if is_compared_by_identity(cls):
-            if not self._can_number_in_bulk(records, attribute_dicts):
-                return None
-            self._assign_numbers(records)
-        return [*attribute_columns, other_contents]
+            if not all(attribute_dicts):
+                return None  # an object without attributes may be a sentinel, like ``object()``
+            if not self._are_all_new(records):
+                return None  # a repeated object must keep its first number
 
-    def _can_number_in_bulk(self, records: Column, attribute_dicts: Column) -> bool:
-        """Return whether each of these objects may simply get the next serial number."""
-        if not all(attribute_dicts):
-            return False  # an object without attributes may be a sentinel, like ``object()``
-        return self._are_all_new(records)  # a repeated object must keep its first number
+            graph = self._graph
+            for number, record in enumerate(records, start=len(graph.numbered)):
+                graph.descriptions[id(record)] = ["number", number]
+            graph.numbered += records
+        return [*attribute_columns, other_contents]
 
     def _are_all_new(self, records: Column) -> bool:
         """Return whether these objects are all distinct, and none has been described before."""
@@ -1063,13 +1033,6 @@ class Hasher:
         visited_tables = [graph.descriptions, self._earlier_descriptions]
         visited_tables += [owner_graph.descriptions for owner_graph in self._cache_owner_graphs]
         return not any(visited.keys() & ids for visited in visited_tables)
-
-    def _assign_numbers(self, records: Column) -> None:
-        """Give each object a number, which represents it in the hash if it occurs again."""
-        graph = self._graph
-        for number, record in enumerate(records, start=len(graph.numbered)):
-            graph.descriptions[id(record)] = ["number", number]
-        graph.numbered += records
 
     def _record_bulk_values(self, group: Column) -> None:
         """Record values that are described in bulk, and so do not pass through `describe`."""
@@ -1091,12 +1054,7 @@ class Hasher:
         guessed_roles = cache_roles(cls, tuple(attrs))
         if not guessed_roles:
             return attrs
-        return self._set_caches_aside(cls, attrs, guessed_roles)
 
-    def _set_caches_aside(
-        self, cls: type, attrs: dict[str, Any], guessed_roles: Mapping[str, AttributeRole]
-    ) -> dict[str, Any]:
-        """Queue the attributes that prove to be caches, and return those that remain to hash."""
         remaining = dict(attrs)
         for name, guessed_role in guessed_roles.items():
             role = refine_role(cls, name, guessed_role, attrs[name])  # the value may disprove it
@@ -1184,9 +1142,17 @@ class Hasher:
         graph = self._graph
         caches = [cache_entries, graph.repeats_of_objects_with_caches] if cache_entries else []
         stream_offsets = [position.offset for position in graph.stream_positions]
+
+        # Find where an argument repeats a mutable object: ``f(a, a)`` is not ``f(a, a.copy())``.
+        shared_objects: list[tuple[int, int]] = []
+        if self._is_for_arguments and graph.mutable_objects:
+            if self._sharing is None:
+                self._sharing = _SharingTracker()
+            shared_objects = self._sharing.add(graph.mutable_objects)
+
         volatile_state = [
             caches,
-            self._find_shared_objects(),  # ``f(a, a)`` differs from ``f(a, a.copy())``
+            shared_objects,
             graph.environment,  # the values of the environment variables that the value names
             stream_offsets,
             *graph.sparse_matrix_digests,  # SciPy may sort a matrix in place while reading it
@@ -1194,14 +1160,6 @@ class Hasher:
         if not any(volatile_state):  # most values have none of these
             return digest_without_caches
         return digest_of([digest_without_caches, volatile_state])
-
-    def _find_shared_objects(self) -> list[tuple[int, int]]:
-        """Return where the walked argument repeats a mutable object; see `_SharingTracker`."""
-        if not (self._is_for_arguments and self._graph.mutable_objects):
-            return []
-        if self._sharing is None:
-            self._sharing = _SharingTracker()
-        return self._sharing.add(self._graph.mutable_objects)
 
     def _hash_cache_entry(
         self, entry: _DeferredEntry, cache_owner_graphs: Sequence[_Graph]
@@ -1241,7 +1199,11 @@ class Hasher:
 
         is_array_of_objects = type_name == "numpy.ndarray" and value.dtype.kind == "O"
         if is_array_of_objects and not value.dtype.metadata:
-            return self._describe_object_array(value)
+            # The array holds only pointers, so hash the objects.
+            hash_elements = partial(self._hash_separately, hash_by={})
+            digest = columns.digest_of_object_array(value, hash_elements)
+            is_fortran_order = value.flags.fnc
+            return ["numpy.ndarray", value.shape, is_fortran_order, digest]
 
         # The type's serializer splits a value into components. Some serializers have a separate
         # function for cache keys.
@@ -1259,13 +1221,6 @@ class Hasher:
         if type_name.startswith("scipy."):
             return self._describe_sparse_matrix(type_name, value, split, unsorted_digest=digest)
         return [type_name, digest]
-
-    def _describe_object_array(self, array: Any) -> list[Any]:
-        """Describe a numpy array of Python objects. It holds only pointers, so hash the objects."""
-        hash_elements = partial(self._hash_separately, hash_by={})
-        digest = columns.digest_of_object_array(array, hash_elements)
-        is_fortran_order = array.flags.fnc
-        return ["numpy.ndarray", array.shape, is_fortran_order, digest]
 
     def _describe_sparse_matrix(
         self,
@@ -1318,7 +1273,10 @@ class Hasher:
         """
         cls: Any = type(value)
         if issubclass(cls, StandsFor):
-            return self._describe_cached_function(value)
+            # This is another function that tiercluster caches. Record it, to be hashed later.
+            name = f"{module_of(value)}.{getattr(value, '__qualname__', '')}"
+            symbol = Symbol(SymbolKind.DECORATOR_OPTIONS, name)
+            return ["cached", self._add_definition(value, symbol)]
         if cls in _METHOD_DESCRIPTORS:  # such as `str.upper`
             return ["method", self._describe_class(value.__objclass__), value.__name__]
 
@@ -1328,7 +1286,12 @@ class Hasher:
             return ["imported", exported_name]
 
         if cls is FunctionType:
-            return self._describe_function(value)
+            # Inside an object such as a web request, a library's closure may refer to the whole
+            # application, which is too much to hash.
+            is_inside_library_object = self._context.possible_connection is not None
+            if is_inside_library_object and callables.is_library_closure(value):
+                raise TypeError(f"it holds the callback {value.__qualname__}")
+            return ["function", self._add_definition(value, callables.function_symbol(value))]
 
         if cls in (MethodType, partial):
             return None  # these are described as objects, by their function and arguments
@@ -1339,21 +1302,6 @@ class Hasher:
             return None
         return self._describe_wrapper(value, wrapped, max_depth)
 
-    def _describe_cached_function(self, function: Any) -> list[Any]:
-        """Describe another function that tiercluster caches, and record it to be hashed later."""
-        name = f"{module_of(function)}.{getattr(function, '__qualname__', '')}"
-        symbol = Symbol(SymbolKind.DECORATOR_OPTIONS, name)
-        return ["cached", self._add_definition(function, symbol)]
-
-    def _describe_function(self, function: FunctionType) -> list[Any]:
-        """Describe a Python function by its name, and record it so that its code is hashed."""
-        # Inside an object such as a web request, a library's closure may refer to the whole
-        # application, which is too much to hash.
-        is_inside_library_object = self._context.possible_connection is not None
-        if is_inside_library_object and callables.is_library_closure(function):
-            raise TypeError(f"it holds the callback {function.__qualname__}")
-        return ["function", self._add_definition(function, callables.function_symbol(function))]
-
     def _describe_wrapper(self, wrapper: Any, wrapped: Any, max_depth: int) -> list[Any]:
         """Describe the object that a library's decorator, such as `numpy.vectorize`, returns.
 
@@ -1361,23 +1309,17 @@ class Hasher:
         """
         cls: type = type(wrapper)
         self._record_module(package_of(cls))
-        if cls is LRU_CACHE_WRAPPER:
-            self._record_lru_cache(wrapper)
+        if cls is LRU_CACHE_WRAPPER:  # its values can become outdated, so it is checked later
+            function_name = str(getattr(wrapper, "__name__", "a function"))
+            self._add_definition(wrapper, Symbol(SymbolKind.MEMOIZED_HELPER, function_name))
 
         wrapt_decorator = peek_attribute(wrapper, "_self_wrapper")  # None, except with wrapt
         functions = self._describe_items((wrapped, wrapt_decorator), max_depth)
-        options = self._describe_decorator_options(wrapper, max_depth)
+
+        # In this context, the options that cannot be hashed are skipped.
+        state = _decorator_options_of(wrapper)
+        options = self._describe_state(wrapper, state, _Context(OwnedBy.DECORATOR), max_depth)
         return ["wrapper", cls.__name__, functions, options]
-
-    def _record_lru_cache(self, wrapper: Any) -> None:
-        """Record a `functools.lru_cache` for later checks, as its values can become outdated."""
-        function_name = str(getattr(wrapper, "__name__", "a function"))
-        self._add_definition(wrapper, Symbol(SymbolKind.MEMOIZED_HELPER, function_name))
-
-    def _describe_decorator_options(self, wrapper: Any, max_depth: int) -> list[Any]:
-        """Describe the options in a decorator's object, skipping those that cannot be hashed."""
-        options = _decorator_options_of(wrapper)
-        return self._describe_state(wrapper, options, _Context(OwnedBy.DECORATOR), max_depth)
 
     def _add_definition(self, definition: Any, name: Symbol) -> str:
         """Record a function, class or module whose code must be hashed, and return its label."""
@@ -1450,7 +1392,9 @@ class Hasher:
 
         is_memory_map = cls.__name__ == "memmap" and cls is class_named("numpy:memmap")
         if is_memory_map:
-            return self._describe_memory_map(value, max_depth)
+            # Describe it as a plain array, since joblib's workers get arrays as maps.
+            array = value.view(type(value).__base__)
+            return self._describe_by_type(array, max_depth)
 
         # `DataFrame.itertuples` creates a new named tuple class each time, so use only its name.
         is_pandas_row = module_of(cls) == "pandas.core.frame" and issubclass(cls, tuple)
@@ -1462,7 +1406,8 @@ class Hasher:
 
         # In a decorator's object, a context variable is only one of its internals.
         if cls is ContextVar and self._context.owned_by is not OwnedBy.DECORATOR:
-            return self._describe_context_variable(value, max_depth)
+            self._require_rehashing()  # each thread and task has a value of its own
+            return ["context", *self._describe_items(_current_state_of(value), max_depth)]
 
         parts = _identifying_parts(value)  # for an enum member, a method, a partial or a logger
         if parts is not None:
@@ -1471,16 +1416,6 @@ class Hasher:
         # Most objects are described by their attributes, but locks, API clients etc. are not.
         description = self._describe_without_state(value, max_depth)
         return description or self._describe_class_and_state(value, max_depth)
-
-    def _describe_memory_map(self, memory_map: Any, max_depth: int) -> Any:
-        """Describe a `numpy.memmap` as a plain array, since joblib's workers get arrays as maps."""
-        array = memory_map.view(type(memory_map).__base__)
-        return self._describe_by_type(array, max_depth)
-
-    def _describe_context_variable(self, variable: ContextVar[Any], max_depth: int) -> list[Any]:
-        """Describe a context variable by its current value."""
-        self._require_rehashing()  # each thread and task has a value of its own
-        return ["context", *self._describe_items(_current_state_of(variable), max_depth)]
 
     def _describe_path(self, path: PurePath, max_depth: int) -> list[Any]:
         """Describe a pathlib path alike on all machines, and record the file that it names."""
@@ -1520,7 +1455,13 @@ class Hasher:
             raise self._connections[id(value)].error
 
         # A logger or a lock does not affect results, so a fixed placeholder will do.
-        if only_logs_or_schedules(cls) and self._may_ignore_logger_or_lock(cls):
+        # But we recognize a connection by its unhashable parts, so a lock inside one has to fail.
+        is_inside_possible_connection = self._context.possible_connection is not None
+        if (
+            only_logs_or_schedules(cls)
+            and not is_inside_possible_connection
+            and not is_user_code(cls)
+        ):
             return ["inert"]
 
         # A library's object may refer to a global such as ``polars.col``, whose name is enough.
@@ -1540,12 +1481,6 @@ class Hasher:
         if may_be_client(cls) and holds_headers(value):
             return self._describe_api_client(value, max_depth)
         return None
-
-    def _may_ignore_logger_or_lock(self, cls: type) -> bool:
-        """Return whether a logger, lock or the like may be left out of the hash at this place."""
-        # We recognize a connection by its unhashable parts, so a lock inside one has to fail.
-        is_inside_possible_connection = self._context.possible_connection is not None
-        return not is_inside_possible_connection and not is_user_code(cls)
 
     def _describe_class_and_state(self, value: Any, max_depth: int) -> list[Any]:
         """Describe an object by its class, its attributes, and its type arguments if it has any."""
@@ -1584,29 +1519,22 @@ class Hasher:
         """Describe an HTTP API client by its settings, without its connections and credentials."""
         settings = self._read_client_settings(client)
         if settings.has_credentials_provider:
-            self._refuse_unknown_account(client)
+            error = TypeError(
+                "its credentials are refreshed automatically, so tiercluster cannot tell which "
+                "account it uses"
+            )
+            if not self._tolerate_error(error, client):
+                raise error
 
         self.has_client = True
         self.secrets |= settings.secrets
 
-        external_objects = self._describe_external_objects(client, settings, max_depth)
-        return ["client", self.describe_any_class(type(client)), settings.digest, external_objects]
-
-    def _refuse_unknown_account(self, client: Any) -> None:
-        """Raise TypeError for a client whose credentials change, unless errors are skipped here."""
-        error = TypeError(
-            "its credentials are refreshed automatically, so tiercluster cannot tell which "
-            "account it uses"
-        )
-        if not self._tolerate_error(error, client):
-            raise error
-
-    def _describe_external_objects(
-        self, client: Any, settings: Settings, max_depth: int
-    ) -> list[Any]:
-        """Describe what an API client holds from outside its library, such as the user's hooks."""
+        # Describe what the client holds from outside its library, such as the user's hooks.
         state = State(attrs={}, extras=tuple(settings.external_objects))
-        return self._describe_state(client, state, self._context_inside(client), max_depth)
+        external_objects = self._describe_state(
+            client, state, self._context_inside(client), max_depth
+        )
+        return ["client", self.describe_any_class(type(client)), settings.digest, external_objects]
 
     def _read_client_settings(self, client: Any) -> Settings:
         return Settings(client, self.scope.function)
@@ -1626,14 +1554,13 @@ class Hasher:
         is_anonymous_sentinel = (
             has_no_attributes and is_sentinel_class(type(value)) and not is_named_sentinel(value)
         )
-        return self._read_sentinel_state(value, state) if is_anonymous_sentinel else state
+        if not is_anonymous_sentinel:
+            return state
 
-    def _read_sentinel_state(self, sentinel: Any, own_state: State) -> State:
-        """Return the state to hash for a sentinel, including its name if it has one."""
-        state = self._sentinel_state(sentinel)
-        if type(sentinel) is SENTINEL:  # code can read the name of a built-in ``sentinel("NAME")``
-            return state._replace(extras=(*state.extras, *own_state.extras))
-        return state
+        sentinel_state = self._sentinel_state(value)
+        if type(value) is SENTINEL:  # code can read the name of a built-in ``sentinel("NAME")``
+            return sentinel_state._replace(extras=(*sentinel_state.extras, *state.extras))
+        return sentinel_state
 
     def _read_stream_state(self, stream: Any) -> State:
         """Return the state of a `BytesIO` or `StringIO`, and record its position separately."""
@@ -1715,9 +1642,19 @@ class Hasher:
         """Return the attributes of an object that belong in its hash, with credentials masked."""
         attrs = state.attrs
         if self._context.owned_by is OwnedBy.DECORATOR:  # an object such as a `numpy.vectorize`
-            attrs = _without_compiled_code(state)
-        if self.scope.untracked:  # the attributes that the user has excluded, like "Model.calls"
-            attrs = _without_untracked(attrs, type(value), self.scope.untracked)
+            # An attribute that is neither pickled nor simple is probably compiled code.
+            attrs = {
+                name: attribute
+                for name, attribute in state.attrs.items()
+                if name not in state.names_not_in_pickle or _is_primitive_or_function(attribute)
+            }
+
+        untracked = self.scope.untracked
+        if untracked:  # the attributes that the user has excluded, like "Model.calls"
+            cls = type(value)
+            attrs = {
+                name: attrs[name] for name in attrs if f"{cls.__name__}.{name}" not in untracked
+            }
 
         attrs = self._remove_caches(value, attrs)
         if any(map(may_hold_secret, attrs)):
@@ -1769,24 +1706,6 @@ def _decorator_options_of(wrapper: Any) -> State:
     return state._replace(attrs=options)
 
 
-def _without_compiled_code(state: State) -> dict[str, Any]:
-    """Return the attributes of a decorator's object that may be its options.
-
-    An attribute that is neither pickled nor simple is probably compiled code, so it is dropped.
-    """
-    return {
-        name: attribute
-        for name, attribute in state.attrs.items()
-        if name not in state.names_not_in_pickle or _is_primitive_or_function(attribute)
-    }
-
-
-def _without_untracked(
-    attrs: dict[str, Any], cls: type, untracked: frozenset[str]
-) -> dict[str, Any]:
-    return {name: attrs[name] for name in attrs if f"{cls.__name__}.{name}" not in untracked}
-
-
 def _is_generated_for_user(cls: type) -> bool:
     """Return whether the standard library has created a class on the user's behalf.
 
@@ -1804,16 +1723,6 @@ def _may_be_connection(value: Any) -> bool:
         return False
     # Callables and ML models also lack ``__eq__``, but their state must be hashed.
     return not (callable(value) or is_model(cls))
-
-
-def _may_be_split(records: Column, max_length: int) -> bool:
-    """Return whether instances of one data class are simple enough to be hashed in bulk."""
-    cls: type = type(records[0])
-    if has_instance_dict(cls) and _any_has_key(map(vars, records), ALIAS):
-        return False  # an instance of ``Box[int]`` also needs its type argument hashed
-
-    has_too_many_items = issubclass(cls, dict | tuple) and sum(map(len, records)) > max_length
-    return not has_too_many_items
 
 
 def _has_cache_attribute(cls: type, attribute_columns: list[Column]) -> bool:

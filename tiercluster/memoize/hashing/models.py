@@ -278,35 +278,25 @@ def _vocabulary_state(vocab: Any) -> State:
     that the program has not edited are left out.
     """
     getters = vocab.lex_attr_getters
-    edited_words = _edited_words(vocab, _flag_rules_among(getters))
-    extras = (getters, edited_words, vocab.vectors, vocab.lookups, vocab.get_noun_chunks)
-    return State({}, extras)
 
-
-def _flag_rules_among(getters: Mapping[int, Any]) -> set[_FlagRule]:
-    """Return each flag, such as IS_STOP, with the function that computes it for a word."""
-    return {(flag, applies) for flag, applies in getters.items() if flag in _WORD_FLAG_IDS}
-
-
-def _edited_words(vocab: Any, rules: set[_FlagRule]) -> list[tuple[str, int]]:
-    """Return the text and flags of each word that was edited, as with ``word.is_stop = True``."""
-    fixed_rules = _fixed_rules_among(rules)
+    # Each flag, such as IS_STOP, has a function that computes it for a word. spaCy's own always
+    # give the same answer. Others, such as the one that holds the stop words, may change.
+    rules = {(flag, applies) for flag, applies in getters.items() if flag in _WORD_FLAG_IDS}
+    fixed_rules = frozenset(
+        (flag, applies) for flag, applies in rules if package_of(applies) == "spacy"
+    )
     other_rules = rules - fixed_rules
 
+    # Find the words that were edited, as with ``word.is_stop = True``.
     edited_words = []
     for word in vocab:
         default_flags = _memoized_flags(word.text, fixed_rules) | _flags(word.text, other_rules)
         if word.flags != default_flags:
             edited_words.append((word.text, word.flags))
-    return sorted(edited_words)
+    edited_words = sorted(edited_words)
 
-
-def _fixed_rules_among(rules: set[_FlagRule]) -> frozenset[_FlagRule]:
-    """Return spaCy's own rules, which always give the same answer for a word.
-
-    Other rules, such as the one that holds the stop words, may change.
-    """
-    return frozenset((flag, applies) for flag, applies in rules if package_of(applies) == "spacy")
+    extras = (getters, edited_words, vocab.vectors, vocab.lookups, vocab.get_noun_chunks)
+    return State({}, extras)
 
 
 def _flags(text: str, rules: Iterable[_FlagRule]) -> int:
@@ -333,7 +323,12 @@ def _onnx_session_state(session: Any) -> State:
 
     Attributes that the program has added to the session are included too.
     """
-    model_digest = _onnx_model_digest(session)
+    # The model's files are read only once for each session.
+    native_session = session._sess
+    if native_session not in _onnx_model_digests:
+        _onnx_model_digests[native_session] = digest(_onnx_file_digests(session))
+    model_digest = _onnx_model_digests[native_session]
+
     cls: type = type(session)
     added_by_program = _sorted_without(attributes(session), names_in_library(cls))
     extras = (
@@ -343,14 +338,6 @@ def _onnx_session_state(session: Any) -> State:
         session.get_provider_options(),
     )
     return State(added_by_program, extras)
-
-
-def _onnx_model_digest(session: Any) -> bytes:
-    """Return the hash of an ONNX session's model. Its files are read only once for each session."""
-    native_session = session._sess
-    if native_session not in _onnx_model_digests:
-        _onnx_model_digests[native_session] = digest(_onnx_file_digests(session))
-    return _onnx_model_digests[native_session]
 
 
 def _onnx_file_digests(session: Any) -> Iterator[bytes]:
@@ -363,13 +350,9 @@ def _onnx_file_digests(session: Any) -> Iterator[bytes]:
         model = model_path.read_bytes()
         yield _hash_loaded_file(model_path)
 
-    for name in _weights_files_of(model):
+    weights_files = {_weights_file_name(match) for match in _WEIGHTS_FILE.finditer(model)}
+    for name in sorted(weights_files):
         yield _hash_loaded_file(model_path.parent / name)
-
-
-def _weights_files_of(model: bytes) -> list[str]:
-    """Return the names of the files in which an ONNX model keeps further weights."""
-    return sorted({_weights_file_name(match) for match in _WEIGHTS_FILE.finditer(model)})
 
 
 def _weights_file_name(match: re.Match[bytes]) -> str:
@@ -414,21 +397,17 @@ def _lazy_frame_state(frame: Any) -> State:
     """Return a Polars LazyFrame's query plan, and the paths of the files that it will read."""
     plan = frame.serialize()
     _refuse_python_functions(plan)
-    paths = _with_glob_matches(_scanned_sources(plan))
+
+    # List each path or glob pattern, followed by the paths that match it.
+    paths = []
+    for source in _scanned_sources(plan):
+        paths.append(source)
+        paths += sorted(glob.glob(source, recursive=True))
 
     # The plan replaces the native object in ``_ldf``.
     attrs = {name: value for name, value in attributes(frame).items() if name != "_ldf"}
     data_paths = tuple(DataPath(path) for path in dict.fromkeys(paths))
     return State(attrs, extras=(plan, digest_of(paths)), paths=data_paths)
-
-
-def _with_glob_matches(sources: list[str]) -> list[str]:
-    """Return each path or glob pattern, followed by the paths that match it."""
-    paths = []
-    for source in sources:
-        paths.append(source)
-        paths += sorted(glob.glob(source, recursive=True))
-    return paths
 
 
 def _scanned_sources(plan: bytes) -> list[str]:
@@ -438,23 +417,17 @@ def _scanned_sources(plan: bytes) -> list[str]:
         TypeError: The plan reads something other than local files and in-memory frames.
     """
     sources = [_scanned_path(match) for match in _SCANNED_PATH.finditer(plan)]
-    if not _has_found_all_sources(plan, source_count=len(sources)):
+
+    # The format is undocumented, so refuse any plan that does not look as expected.
+    scan_count = plan.count(_SCAN_NODE)
+    file_scan_count = plan.count(_SCAN_OF_PATHS)
+    has_path_for_each_scan = scan_count == file_scan_count and len(sources) >= file_scan_count
+    has_known_input = file_scan_count > 0 or b"DataFrameScan" in plan
+    if not (has_path_for_each_scan and has_known_input):
         raise TypeError("the sources of this LazyFrame cannot be inspected; collect() it")
     if any("://" in source for source in sources):
         raise TypeError("this LazyFrame scans a URL, which cannot be checked for changes")
     return sources
-
-
-def _has_found_all_sources(plan: bytes, source_count: int) -> bool:
-    """Return whether a Polars plan reads only in-memory frames and the paths that we have found.
-
-    The format is undocumented, so any plan that does not look as expected gives False.
-    """
-    scan_count = plan.count(_SCAN_NODE)
-    file_scan_count = plan.count(_SCAN_OF_PATHS)
-    has_path_for_each_scan = scan_count == file_scan_count and source_count >= file_scan_count
-    has_known_input = file_scan_count > 0 or b"DataFrameScan" in plan
-    return has_path_for_each_scan and has_known_input
 
 
 def _scanned_path(match: re.Match[bytes]) -> str:
@@ -544,11 +517,10 @@ def _still_matches_file(image: Any, unloaded: _UnloadedImage) -> bool:
         content = source if isinstance(source, bytes) else Path(source).read_bytes()
     except OSError:
         return False
-    return digest([content]) == unloaded.file_digest and _equals_image_in(content, image)
+    if digest([content]) != unloaded.file_digest:
+        return False
 
-
-def _equals_image_in(content: bytes, image: Any) -> bool:
-    """Return whether loading a file's content gives the same pixels and attribute names."""
+    # Loading the file again must give the same pixels and attribute names.
     with import_module("PIL.Image").open(io.BytesIO(content)) as reopened:
         reopened.load()
         return bool(reopened == image) and _public_names(reopened) == _public_names(image)
@@ -570,11 +542,7 @@ def _read_whole_file(file: Any) -> bytes:
     if type(getattr(file, "raw", file)) is io.FileIO:
         size = os.fstat(file.fileno()).st_size
         return system.pread(file.fileno(), size, 0)
-    return _read_by_seeking(file)
 
-
-def _read_by_seeking(file: Any) -> bytes:
-    """Read a file from its start, and then go back to its previous position."""
     position = file.tell()
     try:
         file.seek(0)

@@ -131,18 +131,14 @@ def _is_surely_credential(name: str, value: str) -> bool:
     if _AMBIGUOUS_NAME().search(name):
         return bool(_ISSUED_TOKEN().fullmatch(value)) and is_random(name, value)
 
-    if _may_be_ordinary_word(name, value):
+    # A short word or number may be data too, unless it is an API key such as "sk-test".
+    looks_like_api_key = name.upper().endswith("KEY") and not value.isalnum()
+    is_short_word = len(value) < MIN_KEY_CHARS and bool(_WORDS_OR_NUMBER().fullmatch(value))
+    if is_short_word and not looks_like_api_key:
         return False
 
     is_path_of_credentials = os_path.exists(value)
     return not is_path_of_credentials
-
-
-def _may_be_ordinary_word(name: str, value: str) -> bool:
-    """Return whether a value is a short word or number, and not an API key such as "sk-test"."""
-    looks_like_api_key = name.upper().endswith("KEY") and not value.isalnum()
-    is_short_word = len(value) < MIN_KEY_CHARS and bool(_WORDS_OR_NUMBER().fullmatch(value))
-    return is_short_word and not looks_like_api_key
 
 
 def masked(text: str, variables: Mapping[str, str], left_out: dict[str, str]) -> str:

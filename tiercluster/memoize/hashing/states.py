@@ -97,8 +97,9 @@ def state_of(value: Any) -> State:
     is_iterator = hasattr(base, "__next__")
     if is_iterator:
         raise TypeError(f"a {cls.__qualname__} cannot be read without consuming it")
-    if cls is SENTINEL:
-        return _state_of_sentinel(value)
+    if cls is SENTINEL:  # a built-in ``sentinel("NAME")``
+        extras = (value.__module__, value.__name__, repr(value))
+        return State({}, extras, is_read_directly=True)
 
     is_users_immutable = base is object and is_user_code(cls) and _is_immutable_class(cls)
     if is_users_immutable:
@@ -108,7 +109,10 @@ def state_of(value: Any) -> State:
     # says how to pickle the object. The user's own ``__getstate__`` may omit state that matters.
     is_pure_python = _has_no_native_data(base)
     if is_pure_python and (is_user_code(cls) or not _customizes_pickling(cls)):
-        return _state_from_attributes(value)
+        attrs = _attributes(value)
+        if not attrs and is_proxy(type(value)):
+            raise TypeError(f"a {type(value).__qualname__} has state that cannot be inspected")
+        return State(attrs, is_read_directly=True)
 
     # Otherwise, rely on what the library would pickle.
     state = _state_from_pickle_protocol(value)
@@ -164,18 +168,6 @@ def _with_thread_local_data(attrs: dict[str, Any]) -> dict[str, Any]:
     return replaced
 
 
-def _state_from_attributes(value: Any) -> State:
-    attrs = _attributes(value)
-    if not attrs and is_proxy(type(value)):
-        raise TypeError(f"a {type(value).__qualname__} has state that cannot be inspected")
-    return State(attrs, is_read_directly=True)
-
-
-def _state_of_sentinel(value: Any) -> State:
-    """Return the state of a built-in ``sentinel("NAME")``: its module, name and text."""
-    return State({}, extras=(value.__module__, value.__name__, repr(value)), is_read_directly=True)
-
-
 def _state_of_immutable(value: Any) -> State:
     """Return the state of an immutable object, such as a SymPy expression.
 
@@ -208,8 +200,11 @@ def is_record(cls: type) -> bool:
 
     Many instances of such a class can be hashed together, by their attributes alone.
     """
-    if _has_special_hashing_rule(cls):
-        return False
+    has_special_method = any(
+        _overrides(cls, method) for method in ("__cache_key__", "__call__", "__class__")
+    )
+    if has_special_method or registered_shape(cls):
+        return False  # its objects are hashed by something other than their attributes
 
     builtin_base = native_base(cls)  # the nearest base class that is implemented in C
     if cls in (dict, tuple):
@@ -220,22 +215,9 @@ def is_record(cls: type) -> bool:
         return True
     if builtin_base is object and not is_user_code(cls):
         return False  # an ordinary class from a library may hold anything
-    return _has_only_harmless_bases(cls)
 
-
-def _has_special_hashing_rule(cls: type) -> bool:
-    """Return whether a class's objects are hashed by something other than their attributes."""
-    has_special_method = any(
-        _overrides(cls, method) for method in ("__cache_key__", "__call__", "__class__")
-    )
-    return has_special_method or bool(registered_shape(cls))
-
-
-def _has_only_harmless_bases(cls: type) -> bool:
-    """Return whether each base is the user's, or a simple one such as `ABC` or `Generic`.
-
-    A base from a third-party library may give the object more than plain data.
-    """
+    # Each base must be the user's, or a simple one such as `ABC` or `Generic`. A base from a
+    # third-party library may give the object more than plain data.
     base_packages = {package_of(base) for base in cls.__mro__ if not is_user_code(base)}
     return base_packages <= _RECORD_PACKAGES
 
@@ -307,22 +289,18 @@ def find_singletons(cls: type) -> dict[str, Any]:
     An example is ``polars.col``. The name of such an object is enough to identify it.
     """
     module = module_of(cls)
-    if is_user_code(cls) or module == "builtins" or _may_hold_program_settings(cls):
+    if is_user_code(cls) or module == "builtins":
+        return {}
+
+    # The name is not enough if the program may store data in the global, as in Abseil's FLAGS.
+    is_mutable = cls.__hash__ is None
+    if is_mutable or is_proxy(cls):
         return {}
 
     module_globals = globals_in(sys.modules.get(module)).copy()
     return {
         f"{module}.{name}": value for name, value in module_globals.items() if type(value) is cls
     }
-
-
-def _may_hold_program_settings(cls: type) -> bool:
-    """Return whether the program may store data in a library's global, as in Abseil's FLAGS.
-
-    The name of such a global is not enough to identify it.
-    """
-    is_mutable = cls.__hash__ is None
-    return is_mutable or is_proxy(cls)
 
 
 @lru_cache(MAX_CLASSES)
@@ -389,11 +367,16 @@ def _state_from_pickle_protocol(value: Any) -> State:
     if _has_no_native_data(base) and _holds_nested_pickle(reduction):
         return State(_attributes(value), is_read_directly=True)
 
-    # An object that pickles only its constructor's arguments may hide an open file or socket.
+    # An object that pickles only its constructor's arguments may hide an open file, a socket or a
+    # memory map. Its pickle, like that of shared memory, then only says where to find the data.
     has_no_items = reduction.list_items is None and reduction.dict_items is None
     has_only_arguments = reduction.state is None and has_no_items
     if has_only_arguments:
-        _refuse_if_holds_os_resource(value)
+        for attribute in attributes(value).values():
+            attribute_class: type = type(attribute)
+            if module_of(native_base(attribute_class)) in _OS_RESOURCE_MODULES:
+                raise TypeError(f"a {type(value).__qualname__} has state that cannot be inspected")
+
     return _state_from_reduction(value, library_class, reduction)
 
 
@@ -492,11 +475,8 @@ def _reduce(library_class: Any, value: Any) -> Any:
         return library_class.__reduce_ex__(value, _PICKLE_PROTOCOL)
     if defines_reduce:
         return library_class.__reduce__(value)
-    return _default_reduction(library_class, value)
 
-
-def _default_reduction(library_class: Any, value: Any) -> tuple[Any, ...]:
-    """Do what `object.__reduce_ex__` does: return the class, its arguments, and the state."""
+    # Do what `object.__reduce_ex__` does: return the class, its arguments, and the state.
     if _overrides(library_class, "__getstate__"):
         state = library_class.__getstate__(value)
     else:
@@ -518,17 +498,6 @@ def _state_of_global(value: Any, name: str) -> State:
             f"a {cls.__qualname__} is pickled by name only, so its state cannot be inspected"
         )
     return State({}, extras=(name,))
-
-
-def _refuse_if_holds_os_resource(value: Any) -> None:
-    """Raise TypeError if an object holds a file, a socket or a memory map.
-
-    The pickle of such an object, like that of shared memory, only says where to find the data.
-    """
-    for attribute in attributes(value).values():
-        cls: type = type(attribute)
-        if module_of(native_base(cls)) in _OS_RESOURCE_MODULES:
-            raise TypeError(f"a {type(value).__qualname__} has state that cannot be inspected")
 
 
 def _attributes_missing_from_pickle(value: Any, pickled: Mapping[str, Any]) -> dict[str, Any]:
@@ -601,7 +570,11 @@ def _data_missing_from_pickle(
     if not names_not_hashed:
         return {}
 
-    pickled_ids = _ids_of_pickled_objects(reduction, hashed)
+    pickled = [*(reduction.arguments or ()), *hashed.values(), reduction.state]
+    if type(reduction.state) is tuple:
+        pickled += reduction.state
+    pickled_ids = {id(part) for part in pickled if type(part) not in PRIMITIVES}
+
     cache_names = cache_roles(cls, tuple(attrs))
     # A pydantic model pickles its fields in a nested dict, under the key "__dict__".
     pydantic_fields = hashed["__dict__"] if type(hashed.get("__dict__")) is dict else {}
@@ -618,14 +591,6 @@ def _data_missing_from_pickle(
         if not is_incidental and _holds_only_data(attribute, MAX_DATA_DEPTH):
             missing_data[name] = attribute
     return missing_data
-
-
-def _ids_of_pickled_objects(reduction: _Reduction, hashed: Mapping[str, Any]) -> set[int]:
-    """Return the ids of the constructor's arguments, the pickled state and the hashed values."""
-    pickled = [*(reduction.arguments or ()), *hashed.values(), reduction.state]
-    if type(reduction.state) is tuple:
-        pickled += reduction.state
-    return {id(part) for part in pickled if type(part) not in PRIMITIVES}
 
 
 def _holds_only_data(value: Any, max_depth: int) -> bool:
