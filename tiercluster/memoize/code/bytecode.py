@@ -111,42 +111,26 @@ def analyze(code: CodeType) -> CodeAnalysis:
     """Return the hash of a code object, and the variables, imports and strings that it uses."""
     instructions = _without_class_metadata(list(instructions_of(code)))
     analysis = _analyze_own_instructions(code, instructions)
-    for nested_code in _nested_code_in(instructions):
+
+    # Add the inner functions, lambdas and classes.
+    nested_codes = [op.argument for op in instructions if type(op.argument) is CodeType]
+    for nested_code in nested_codes:
         analysis = _include_nested_code(analysis, nested_code)
 
-    unmodified_inputs = _unmodified_inputs(code, instructions, analysis)
-    return analysis._replace(uses=_drop_unreliable_lookups(analysis.uses, unmodified_inputs))
-
-
-def _nested_code_in(instructions: Sequence[Instruction]) -> list[CodeType]:
-    """Return the code of the inner functions, lambdas and classes that these instructions load."""
-    return [op.argument for op in instructions if type(op.argument) is CodeType]
-
-
-def _unmodified_inputs(
-    code: CodeType, instructions: Sequence[Instruction], analysis: CodeAnalysis
-) -> set[str]:
-    """Return the parameters and closure variables that the code never assigns or deletes."""
+    # The ``lookup_chain`` of a use such as ``rates[year]`` says that only one item of ``rates`` is
+    # read. Which item that is can be predicted before a call only if ``year`` is a parameter or a
+    # closure variable that the code never assigns or deletes.
     inputs = {*parameters_of(code), *code.co_freevars}
     assigned_here = arguments_of(instructions, STORES + _DELETES)
-    return inputs - assigned_here - analysis.assigned_closure_variables
+    unmodified_inputs = inputs - assigned_here - analysis.assigned_closure_variables
 
-
-def _drop_unreliable_lookups(
-    uses: Sequence[Use], unmodified_inputs: Collection[str]
-) -> tuple[Use, ...]:
-    """Return the distinct uses, with only those lookups that can be predicted before a call.
-
-    The ``lookup_chain`` of a use such as ``rates[year]`` says that only one item of ``rates`` is
-    read. Which item that is can be predicted only if ``year`` is one of the ``unmodified_inputs``:
-    the parameters and closure variables that the code never assigns.
-    """
     # Through ``locals()`` or ``vars()``, the code can read any part of a variable.
+    uses: Sequence[Use] = analysis.uses
     if any(use.is_global and use.name in _FRAME_READERS for use in uses):
         uses = [use._replace(lookup_chain=()) for use in uses]
 
     distinct_uses = dict.fromkeys(use.with_known_keys(unmodified_inputs) for use in uses)
-    return tuple(distinct_uses)
+    return analysis._replace(uses=tuple(distinct_uses))
 
 
 def _analyze_own_instructions(code: CodeType, instructions: Sequence[Instruction]) -> CodeAnalysis:
@@ -160,7 +144,14 @@ def _analyze_own_instructions(code: CodeType, instructions: Sequence[Instruction
     attributes_read, attributes_incremented = _find_attribute_accesses(instructions)
     globals_read = {use.name for use in uses if use.is_global}
     names_read = attributes_read | globals_read
-    names_read |= _implied_builtins(instructions, names_read, strings)
+
+    # The code's syntax may use built-ins without naming them.
+    implied = set()
+    if _has_bare_except(instructions):  # ``except:`` means ``except BaseException:``
+        implied.add("BaseException")
+    if _formats_implicitly(instructions, names_read, strings):  # ``f"{x}"`` means ``format(x)``
+        implied.add("format")
+    names_read |= implied
 
     return CodeAnalysis(
         digest=hash_code(code, instructions, hash_nested=_digest_of_nested_code),
@@ -175,18 +166,6 @@ def _analyze_own_instructions(code: CodeType, instructions: Sequence[Instruction
         events=events,
         size=len(instructions),
     )
-
-
-def _implied_builtins(
-    instructions: Sequence[Instruction], names_read: Collection[str], strings: Collection[str]
-) -> set[str]:
-    """Return the built-ins that the code's syntax uses without naming them."""
-    implied = set()
-    if _has_bare_except(instructions):  # ``except:`` means ``except BaseException:``
-        implied.add("BaseException")
-    if _formats_implicitly(instructions, names_read, strings):  # ``f"{x}"`` means ``format(x)``
-        implied.add("format")
-    return implied
 
 
 def _digest_of_nested_code(code: CodeType) -> bytes:
@@ -238,7 +217,13 @@ def _has_bare_except(instructions: Sequence[Instruction]) -> bool:
 
 def _include_nested_code(outer: CodeAnalysis, nested_code: CodeType) -> CodeAnalysis:
     """Extend an analysis with that of an inner function, lambda, class or comprehension."""
-    inner = _analyze_for_enclosing_code(nested_code)
+    # A call of the outer function does not tell what ``year`` is in ``lambda year: rates[year]``.
+    # So any item of ``rates`` may be read, and the ``year`` in ``f"{year}.csv"`` may be any text.
+    analysis = analyze(nested_code)
+    uses = tuple(use.with_known_keys(nested_code.co_freevars) for use in analysis.uses)
+    unmarked_strings = {text.replace(PARAMETER, "") for text in analysis.strings}
+    inner = analysis._replace(uses=uses, strings=frozenset(unmarked_strings))
+
     closure_variables = outer.assigned_closure_variables | inner.assigned_closure_variables
     return outer._replace(
         uses=outer.uses + inner.uses,
@@ -251,18 +236,6 @@ def _include_nested_code(outer: CodeAnalysis, nested_code: CodeType) -> CodeAnal
         possible_attribute_names=outer.possible_attribute_names | inner.possible_attribute_names,
         size=outer.size + inner.size,
     )
-
-
-def _analyze_for_enclosing_code(nested_code: CodeType) -> CodeAnalysis:
-    """Analyze an inner function, but treat the values of its own parameters as unknown.
-
-    A call of the outer function does not tell what ``year`` is in ``lambda year: rates[year]``. So
-    any item of ``rates`` may be read, and the ``year`` in ``f"{year}.csv"`` may be any text.
-    """
-    analysis = analyze(nested_code)
-    uses = tuple(use.with_known_keys(nested_code.co_freevars) for use in analysis.uses)
-    unmarked_strings = {text.replace(PARAMETER, "") for text in analysis.strings}
-    return analysis._replace(uses=uses, strings=frozenset(unmarked_strings))
 
 
 def _find_events(
@@ -314,23 +287,14 @@ def _parse_import(instructions: Sequence[Instruction], index: int) -> Iterator[I
     module = instructions[index].argument
 
     is_from = bool(imported_names)
-    for variable, attribute_path in _assignments_of_import(instructions[index + 1 :]):
-        yield Import(module, level, is_from, attribute_path, variable)
 
-
-def _assignments_of_import(
-    after_import: Sequence[Instruction],
-) -> Iterator[tuple[str, tuple[str, ...]]]:
-    """Yield each variable that an import assigns, with the attributes that lead to its value.
-
-    For ``import a.b.c as x``, that is "x" with ("b", "c").
-    """
+    # ``import a.b.c as x`` assigns "x", and the attributes ("b", "c") lead to its value.
     attribute_path: tuple[str, ...] = ()
-    for instruction in after_import:
+    for instruction in instructions[index + 1 :]:
         if instruction.name == "IMPORT_FROM":
             attribute_path += (instruction.argument,)
         elif instruction.name in STORES:
-            yield instruction.argument, attribute_path
+            yield Import(module, level, is_from, attribute_path, instruction.argument)
             attribute_path = ()
         elif instruction.name not in ("SWAP", "POP_TOP"):  # these two only tidy up the stack
             return  # the next statement begins
@@ -351,17 +315,12 @@ def statements_of(code: CodeType) -> Sequence[Statement]:
         elif instruction.name in STATEMENT_ENDS:
             variable = instruction.argument if instruction.name in STORES else None
             statements.append(Statement(tuple(uses), variable))
-            if not _is_followed_by_another_target(instructions, index):
+
+            # Each variable in ``a, b = f(x)`` gets its own `Statement`, and all have the same uses.
+            has_next_target = instruction.name in STORES and instructions[index + 1].name in STORES
+            if not has_next_target:
                 uses.clear()
     return statements
-
-
-def _is_followed_by_another_target(instructions: Sequence[Instruction], index: int) -> bool:
-    """Return whether an instruction assigns a variable like the ``a`` in ``a, b = f(x)``.
-
-    Each variable of such an assignment gets its own `Statement`, and all have the same uses.
-    """
-    return instructions[index].name in STORES and instructions[index + 1].name in STORES
 
 
 def _without_class_metadata(instructions: list[Instruction]) -> list[Instruction]:

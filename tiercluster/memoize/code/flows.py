@@ -67,22 +67,17 @@ def bookkeeping_globals(code: CodeType) -> frozenset[str]:
 
     An example is ``calls`` in ``calls += 1; print(calls)``. Such a global cannot affect a result.
     """
-    # We cannot follow a value into a nested function, so rule out the globals that those read.
-    candidates = _globals_changed_and_read(code) - _names_read_by_nested_code(code)
-    return frozenset(name for name in candidates if _is_bookkeeping(name, code))
-
-
-def _globals_changed_and_read(code: CodeType) -> set[str]:
     analysis = analyze(code)
     global_uses = [use for use in analysis.uses if use.is_global]
     changed_in_place = {use.name for use in global_uses if use.access is Access.WRITE}
     read = {use.name for use in global_uses if use.access is not Access.WRITE}
-    return (changed_in_place | analysis.assigned) & read
+    changed_and_read = (changed_in_place | analysis.assigned) & read
 
-
-def _names_read_by_nested_code(code: CodeType) -> set[str]:
+    # We cannot follow a value into a nested function, so rule out the globals that those read.
     nested_codes = [constant for constant in code.co_consts if type(constant) is CodeType]
-    return {name for nested in nested_codes for name in analyze(nested).names_read}
+    read_by_nested_code = {name for nested in nested_codes for name in analyze(nested).names_read}
+    candidates = changed_and_read - read_by_nested_code
+    return frozenset(name for name in candidates if _is_bookkeeping(name, code))
 
 
 def _is_bookkeeping(name: str, code: CodeType) -> bool:
@@ -169,21 +164,17 @@ class _Taint:
         """Go through the statements once, and taint each one that depends on the value."""
         for index, statement in enumerate(self._statements):
             if index in self.statement_indexes or any(map(self._is_tainted, statement.uses)):
-                self._taint_statement(index)
+                # Also taint the variable that it assigns, or the branches that it controls.
+                self.statement_indexes.add(index)
+                if statement.assigns_local:
+                    self._local_variables.add(statement.last.argument)
+                elif statement.is_condition:
+                    self.statement_indexes.update(_indexes_in_branches(self._statements, index))
 
     def _is_tainted(self, use: Use) -> bool:
         if not use.is_global and use.name in self._local_variables:
             return True  # such as ``delay`` after ``delay = random.random()``
         return use.access is not Access.WRITE and self._is_traced_read(use)
-
-    def _taint_statement(self, index: int) -> None:
-        """Taint a statement, and the variable that it assigns or the branches that it controls."""
-        statement = self._statements[index]
-        self.statement_indexes.add(index)
-        if statement.assigns_local:
-            self._local_variables.add(statement.last.argument)
-        elif statement.is_condition:
-            self.statement_indexes.update(_indexes_in_branches(self._statements, index))
 
 
 def _indexes_in_branches(statements: Sequence[_Statement], condition_index: int) -> Iterator[int]:
@@ -207,36 +198,22 @@ def _is_harmless(statement: _Statement, later_statements: Sequence[_Statement]) 
     variable, because the caller also checks every statement that depends on those.
     """
     if statement.is_condition:
-        return _is_condition_of_if(statement)
+        # The condition of an ``if`` jumps forward. That of a ``while`` jumps backward.
+        jump = statement.last
+        target_offset: int = jump.argument
+        return target_offset > jump.offset
+
     if statement.assigns_local:
-        return _is_plain_assignment(statement)
+        # Unlike ``a = value``, ``f(a := value)`` leaves a copy of the value on the stack, which
+        # ``f`` may then use in any way.
+        left_on_stack = sum(op.stack_effect or 0 for op in statement.instructions)
+        return left_on_stack == 0
+
     if statement.discards_result:
         return bool(statement.uses) and _is_message_or_pause(statement)
-    return _is_final_return_of_none(statement, later_statements)
 
-
-def _is_condition_of_if(condition: _Statement) -> bool:
-    """Return whether a condition jumps forward, as in an ``if``. A ``while`` jumps backward."""
-    jump = condition.last
-    target_offset: int = jump.argument
-    return target_offset > jump.offset
-
-
-def _is_plain_assignment(assignment: _Statement) -> bool:
-    """Return whether an assignment is like ``a = value``, and not like ``f(a := value)``.
-
-    The second leaves a copy of the value on the stack, which ``f`` may then use in any way.
-    """
-    left_on_stack = sum(op.stack_effect or 0 for op in assignment.instructions)
-    return left_on_stack == 0
-
-
-def _is_final_return_of_none(statement: _Statement, later_statements: Sequence[_Statement]) -> bool:
-    """Return whether a statement is a ``return None`` that skips no real work.
-
-    If a function ends with ``if calls > 9: print(calls)``, Python adds a ``return None`` to both
-    branches. The condition decides which one runs, but the result is None either way.
-    """
+    # If a function ends with ``if calls > 9: print(calls)``, Python adds a ``return None`` to both
+    # branches. The condition decides which one runs, but the result is None either way.
     is_at_end = all(later.is_return_of_none for later in later_statements)
     return statement.is_return_of_none and is_at_end
 

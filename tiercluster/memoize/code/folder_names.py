@@ -16,7 +16,7 @@ from types import CodeType
 from typing import Any, Final, NamedTuple
 
 from .bytecode import analyze
-from .instructions import MAX_CODES, Instruction, Span, instructions_of, operand_spans
+from .instructions import MAX_CODES, Instruction, instructions_of, operand_spans
 
 ANY_DEPTH: Final = 1000
 
@@ -183,30 +183,16 @@ class _PathTracer:
 
         The path may be the variable's value, the result of calling it, or one of its items.
         """
-        if self._is_called_without_arguments(load_index):  # it may return a path, like `Path.cwd`
-            call_index = load_index + 1
-            yield from self._trace_path(variable, call_index)
-            return
-
-        item_index = self._find_item_access(load_index)
-        if item_index is not None:  # it may hold a list of paths
-            yield from self._trace_path(variable._replace(is_container=True), item_index)
+        match self._instructions_after(load_index):
+            case [("CALL", 0), *_]:  # it may return a path, like `Path.cwd`
+                call_index = load_index + 1
+                yield from self._trace_path(variable, call_index)
+                return
+            case [("GET_ITER", _), ("FOR_ITER", _), *_] | [_, ("BINARY_OP", "[]"), *_]:
+                # In ``for item in value`` and ``value[key]``, it may hold a list of paths.
+                item_index = load_index + 2
+                yield from self._trace_path(variable._replace(is_container=True), item_index)
         yield from self._trace_path(variable, load_index)
-
-    def _is_called_without_arguments(self, index: int) -> bool:
-        match self._instructions_after(index):
-            case [("CALL", 0), *_]:
-                return True
-        return False
-
-    def _find_item_access(self, index: int) -> int | None:
-        """Return the index of the instruction that takes an item from a value, if there is one."""
-        match self._instructions_after(index):
-            case [("GET_ITER", _), ("FOR_ITER", _), *_]:  # for item in value
-                return index + 2
-            case [_, ("BINARY_OP", "[]"), *_]:  # value[key]
-                return index + 2
-        return None
 
     def _trace_path(self, source: Variable, index: int) -> Iterator[_PathUse]:
         """Yield what becomes of the path in ``source``, which the instruction at ``index`` loads.
@@ -238,21 +224,15 @@ class _PathTracer:
 
     def _find_conversion(self, index: int) -> _Conversion | None:
         """Recognize an expression that turns the path loaded at ``index`` into another path."""
-        return self._find_converting_call(index) or self._find_converting_suffix(index)
-
-    def _find_converting_call(self, index: int) -> _Conversion | None:
-        """Recognize a call such as ``abspath(path)`` or ``dirname(path)``."""
+        # The path may be passed to a function, as in ``abspath(path)`` or ``dirname(path)``.
         call = self._calls_by_argument_index.get(index)
-        if call is None or not call.has_one_argument:
-            return None
-        if call.function in _KEEP_SAME_PATH:
-            return _Conversion(call.call_index, levels_up=0)
-        if call.function == "dirname":
-            return _Conversion(call.call_index, levels_up=1)
-        return None
+        if call is not None and call.has_one_argument:
+            if call.function in _KEEP_SAME_PATH:
+                return _Conversion(call.call_index, levels_up=0)
+            if call.function == "dirname":
+                return _Conversion(call.call_index, levels_up=1)
 
-    def _find_converting_suffix(self, index: int) -> _Conversion | None:
-        """Recognize a conversion that is written after the path, such as ``path.parent``."""
+        # Or the conversion is written after the path, as in ``path.parent``.
         # In each case, the expression ends with the last instruction that the pattern lists.
         match self._instructions_after(index):
             case [("LOAD_ATTR", "parent"), *_]:
@@ -336,16 +316,15 @@ class _PathTracer:
                 continue
 
             arguments = list(operand_spans(self._instructions, index, argument_count))
-            function_name = self._name_of_function_before(arguments)
+
+            # The called function is loaded right before its arguments.
+            start_of_arguments = min(argument.start for argument in arguments)
+            function_name = str(self._instructions[start_of_arguments - 1].argument)
+
             call = _Call(function_name, call_index=index, has_one_argument=argument_count == 1)
             for argument in arguments:
                 last_instruction_index = argument.end - 1
                 yield last_instruction_index, call
-
-    def _name_of_function_before(self, arguments: Sequence[Span]) -> str:
-        """Return the name of the called function, which is loaded right before its arguments."""
-        start_of_arguments = min(argument.start for argument in arguments)
-        return str(self._instructions[start_of_arguments - 1].argument)
 
 
 def _count_arguments(instruction: Instruction) -> int:

@@ -26,33 +26,19 @@ def shifts_arguments(
     if is_args_reassigned:
         return True
 
-    for index in _indexes_of_loads(args_name, instructions):
+    for index, instruction in enumerate(instructions):
+        if instruction.name not in LOADS or instruction.argument != args_name:
+            continue
         if _is_shifting_load(instructions, index, leading_parameter_count, wrapped_names):
             return True
 
     # The wrapper may leave the call to an inner function.
+    inner_functions = [op.argument for op in instructions if type(op.argument) is CodeType]
     return any(
         shifts_arguments(inner, args_name, leading_parameter_count, wrapped_names)
-        for inner in _inner_functions_using(args_name, instructions)
+        for inner in inner_functions
+        if args_name in inner.co_freevars
     )
-
-
-def _indexes_of_loads(variable: str, instructions: Sequence[Instruction]) -> list[int]:
-    return [
-        index
-        for index, instruction in enumerate(instructions)
-        if instruction.name in LOADS and instruction.argument == variable
-    ]
-
-
-def _inner_functions_using(variable: str, instructions: Sequence[Instruction]) -> list[CodeType]:
-    inner_functions = [op.argument for op in instructions if type(op.argument) is CodeType]
-    return [inner for inner in inner_functions if variable in inner.co_freevars]
-
-
-def _loads_any_of(names: Collection[str], instruction: Instruction) -> bool:
-    """Return whether an instruction refers to one of these names, and not to an equal string."""
-    return instruction.name != "LOAD_CONST" and instruction.argument in names
 
 
 def _is_shifting_load(
@@ -83,7 +69,8 @@ def _is_shifting_load(
 
     # ``retry(function, *args)`` moves nothing, since ``retry`` will call ``function(*args)``.
     last_leading_argument = instructions[index - 2]  # the "load b" above
-    if _loads_any_of(wrapped_names, last_leading_argument):
+    is_constant = last_leading_argument.name == "LOAD_CONST"  # a string may equal such a name
+    if not is_constant and last_leading_argument.argument in wrapped_names:
         return False
 
     leading_argument_count: int = build_list.argument

@@ -94,14 +94,9 @@ def library_version(package: str, distributions: str = "") -> Version:
         version = _read_installed_version(package, distributions, cache_token=module)
         loaded = module_globals.get("__version__")
         return version._replace(loaded=str(loaded)) if isinstance(loaded, str) else version
-    return _version_before_import(package, distributions)
 
-
-def _version_before_import(package: str, distributions: str) -> Version:
-    """Return the version of a package that is not imported yet, and so may still be upgraded.
-
-    The version is read again whenever the package's directory has changed.
-    """
+    # A package that is not imported yet may still be upgraded. So its version is read again
+    # whenever its directory has changed.
     try:
         change_times = tuple(os_path.getctime(location) for location in locations_of(package))
         return _read_installed_version(package, distributions, cache_token=change_times)
@@ -185,11 +180,8 @@ def locations_of(package: str) -> tuple[str, ...]:
         return tuple(location for location in locations if location)
     if package in sys.modules:  # an entry that is not a module, or that blocks the import
         return ()
-    return _locations_before_import(package)
 
-
-def _locations_before_import(package: str) -> tuple[str, ...]:
-    """Return the directories or the file from which Python would import a top-level package."""
+    # Find out from where Python would import the package.
     spec = find_spec(package)
     if spec is None:
         return ()
@@ -215,18 +207,14 @@ def _read_installed_version(package: str, distributions: str, cache_token: objec
     site_packages = os_path.dirname(locations[0])
     metadata_paths = _metadata_paths_in(site_packages)
     names = distributions.split()
-    if not _are_installed(names, metadata_paths):
+    are_all_installed = all(name in metadata_paths for name in names)
+    if not names or not are_all_installed:
         names = _find_distributions(package, metadata_paths)
 
     version = "+".join(_version_in_metadata(metadata_paths[name]) for name in names)
     if not version:  # the package was copied here without an installer
         version = _version_in_source(locations[0])
     return Version(installed=version, distributions=" ".join(names))
-
-
-def _are_installed(distributions: list[str], metadata_paths: Mapping[str, str]) -> bool:
-    """Return whether at least one distribution is named, and all of them are installed."""
-    return bool(distributions) and all(name in metadata_paths for name in distributions)
 
 
 def _find_distributions(package: str, metadata_paths: Mapping[str, str]) -> list[str]:

@@ -52,7 +52,11 @@ def _uses_only_as_memo(name: str, code: CodeType) -> bool:
         return True
 
     instructions = list(instructions_of(code))
-    uses = _find_uses(name, instructions)
+    uses = [
+        _classify_use(instructions, index)
+        for index, instruction in enumerate(instructions)
+        if _loads_variable(instruction, name)
+    ]
     if not uses:
         return True
 
@@ -61,15 +65,6 @@ def _uses_only_as_memo(name: str, code: CodeType) -> bool:
         case [_DictUse(_Action.TEST, test_index), _DictUse(_Action.STORE, store_index)]:
             return _skips_only_the_store(instructions, name, test_index, store_index)
     return False
-
-
-def _find_uses(name: str, instructions: Sequence[Instruction]) -> list[_DictUse]:
-    """Return what the code does each time that it loads the dict ``name``."""
-    return [
-        _classify_use(instructions, index)
-        for index, instruction in enumerate(instructions)
-        if _loads_variable(instruction, name)
-    ]
 
 
 def _nested_code(code: CodeType) -> list[CodeType]:
@@ -128,23 +123,15 @@ def _skips_only_the_store(
 
     is_not_in = bool(instructions[test_index].argument)  # 0 for ``in``, and 1 for ``not in``
     if is_not_in:
-        return _body_ends_with_store(instructions, test_index, store_index)
-    return _returns_item(instructions, name, start_index=test_index + 2)  # right after the jump
+        # The body must end with the store, and must not return.
+        end_of_body = jump.argument  # where the ``if`` jumps to
+        store, after_store = instructions[store_index : store_index + 2]
+        ends_with_store = store.offset < end_of_body <= after_store.offset
+        returns = any(op.name.startswith("RETURN") for op in instructions[test_index:store_index])
+        return ends_with_store and not returns
 
-
-def _body_ends_with_store(
-    instructions: Sequence[Instruction], test_index: int, store_index: int
-) -> bool:
-    """Return whether the body of ``if key not in memo:`` ends with the store, without returning."""
-    end_of_body = instructions[test_index + 1].argument  # where the ``if`` jumps to
-    store, after_store = instructions[store_index : store_index + 2]
-    ends_with_store = store.offset < end_of_body <= after_store.offset
-    returns = any(op.name.startswith("RETURN") for op in instructions[test_index:store_index])
-    return ends_with_store and not returns
-
-
-def _returns_item(instructions: Sequence[Instruction], name: str, start_index: int) -> bool:
-    """Return whether the statement at ``start_index`` is ``return name[key]``."""
+    # The body must be ``return memo[key]``.
+    start_index = test_index + 2  # right after the jump
     if not _loads_variable(instructions[start_index], name):
         return False
     use = _classify_use(instructions, start_index)

@@ -76,10 +76,6 @@ def is_script(namespace: Mapping[str, Any]) -> bool:
     return not name or name in SCRIPTS  # a worker process may give the script another name
 
 
-def _package_of(namespace: Mapping[str, Any]) -> str:
-    return str(namespace.get("__name__")).partition(".")[0]
-
-
 def directories_of(package: str) -> list[str]:
     """Return the directories of a loaded package of the user's; none for any other string."""
     namespace = globals_in(sys.modules.get(package))
@@ -208,21 +204,20 @@ def is_user_package(name: str) -> bool:
         return _is_user_module(globals_in(module) or {"__name__": name})
 
     spec = find_spec(name)
-    return spec is not None and _is_user_module(_globals_if_imported(name, spec))
+    if spec is None:
+        return False
 
-
-def _globals_if_imported(name: str, spec: ModuleSpec) -> dict[str, Any]:
-    """Return the globals that would hold a module's name and location if it were imported."""
-    return {
+    globals_if_imported = {
         "__name__": name,
         "__file__": spec.origin if spec.has_location else None,
         "__path__": spec.submodule_search_locations or (),
     }
+    return _is_user_module(globals_if_imported)
 
 
 def _is_user_module(namespace: Mapping[str, Any]) -> bool:
     """Return whether the module with these globals is the user's own, judging by its location."""
-    package = _package_of(namespace)
+    package = str(namespace.get("__name__")).partition(".")[0]
     # Scripts are always the user's, and so is an installed package that caches its own functions.
     if package in SCRIPTS or package in _adopted:
         return True
@@ -388,27 +383,19 @@ def _find_project_root(module: str, file: str) -> str:
     For "shop.db" in /app/src/shop/db.py, that is "/app/". The result is empty if it would be the
     root of the file system.
     """
-    root = _import_directory_of(module, file)
-    if _is_source_subdirectory(root, file):
+    # Begin with the module's entry in `sys.path`, such as "/app/src".
+    root = os_path.abspath(file).removesuffix("/__init__.py")
+    for _ in module.split("."):
         root = os_path.dirname(root)
+
+    # That may not be a project itself, but a project's ``src`` or the like.
+    if not is_project(root, file):
+        is_source_subdirectory = root.endswith("/src") or is_project(os_path.dirname(root), file)
+        if is_source_subdirectory:
+            root = os_path.dirname(root)
 
     is_file_system_root = root.endswith("/")
     return "" if is_file_system_root else root + "/"
-
-
-def _import_directory_of(module: str, file: str) -> str:
-    """Return a module's entry in `sys.path`: "/app/src" for "shop.db" in /app/src/shop/db.py."""
-    directory = os_path.abspath(file).removesuffix("/__init__.py")
-    for _ in module.split("."):
-        directory = os_path.dirname(directory)
-    return directory
-
-
-def _is_source_subdirectory(directory: str, code_path: str) -> bool:
-    """Return whether a directory is not a project itself, but a project's ``src`` or the like."""
-    if is_project(directory, code_path):
-        return False
-    return directory.endswith("/src") or is_project(os_path.dirname(directory), code_path)
 
 
 def portable_path(path: str, checkout: str) -> str:
@@ -490,13 +477,9 @@ def class_identity(cls: type, may_be_replaced: bool) -> list[str | None]:
     """
     if native_base(cls) is cls:  # implemented in C
         return [cls.__module__, cls.__qualname__]
-    if is_from_script(cls):
-        return _script_class_identity(cls, may_be_replaced)
-    return [_importable_name(cls, may_be_replaced)]
+    if not is_from_script(cls):
+        return [_importable_name(cls, may_be_replaced)]
 
-
-def _script_class_identity(cls: type, may_be_replaced: bool) -> list[str | None]:
-    """Return the full name of a class that a script defines, and the script's file name."""
     # A worker process gets pickled copies of a script's classes, which it cannot look up by name. A
     # copy carries the names of its original, and registering the copy returns them.
     names_of_original = register_if_copied(cls)

@@ -163,47 +163,30 @@ class _UseClassifier:
         - JOINED, as in ``ROOT / "data"``: whatever the code then does with the joined path.
         - WHOLE, as in ``load("data")``: possibly everything.
         """
-        loads = list(self._find_loads())
+        loads = []
+        for index, instruction in enumerate(self._instructions):
+            for source in _sources_loaded_by(instruction):
+                loads.append(_Load(source, start=index, end=self._end_of_path(index)))
 
-        # In ``folder = "data"; load(folder)``, the role of "data" depends on that of ``folder``.
+        # "data" is a complete path in ``load("data")``, but only the start of one in
+        # ``Path("data", "a.csv")``.
         used_as_whole_path = {load.source for load in loads if self._may_be_whole_path(load.end)}
 
         for load in loads:
-            yield _Use(load.source, self._role_of(load, used_as_whole_path))
+            next_instruction = self._instructions[load.end + 1]
+            if next_instruction.name == "STORE_FAST":
+                # After ``folder = "data"``, what matters is how the code uses ``folder``.
+                may_be_whole_path = next_instruction.argument in used_as_whole_path
+            else:
+                may_be_whole_path = self._may_be_whole_path(load.end)
+            if not may_be_whole_path:
+                yield _Use(load.source, Role.PARTIAL)
+                continue
 
-    def _role_of(self, load: _Load, used_as_whole_path: set[Source]) -> Role:
-        if not self._may_end_up_as_whole_path(load, used_as_whole_path):
-            return Role.PARTIAL
-        return Role.JOINED if self._is_joined(load) else Role.WHOLE
-
-    def _find_loads(self) -> Iterator[_Load]:
-        """Yield each string, variable and attribute, with the instructions that load it."""
-        for index, instruction in enumerate(self._instructions):
-            for source in _sources_loaded_by(instruction):
-                yield _Load(source, start=index, end=self._end_of_path(index))
-
-    def _is_joined(self, load: _Load) -> bool:
-        """Return whether a value is used like ``x`` in ``ROOT / x`` or ``Path(x)``."""
-        is_after_slash = _operation_of(self._instructions[load.start + 1]) == _DIVIDE
-        return is_after_slash or load.start in self._plain_join_argument_indexes
-
-    def _may_end_up_as_whole_path(self, load: _Load, used_as_whole_path: set[Source]) -> bool:
-        """Return whether a value may be used as a complete path, directly or through a variable.
-
-        "data" is a complete path in ``load("data")``, but only the start of one in
-        ``Path("data", "a.csv")``.
-
-        Args:
-            load: The value, and the instructions that load it.
-            used_as_whole_path: The variables that the function uses directly as complete paths.
-        """
-        next_instruction = self._instructions[load.end + 1]
-        if next_instruction.name == "STORE_FAST":
-            # After ``folder = "data"``, what matters is how the code uses ``folder``.
-            variable = next_instruction.argument
-            return variable in used_as_whole_path
-
-        return self._may_be_whole_path(load.end)
+            # A value is joined if it is used like ``x`` in ``ROOT / x`` or ``Path(x)``.
+            is_after_slash = _operation_of(self._instructions[load.start + 1]) == _DIVIDE
+            is_joined = is_after_slash or load.start in self._plain_join_argument_indexes
+            yield _Use(load.source, Role.JOINED if is_joined else Role.WHOLE)
 
     def _end_of_path(self, index: int) -> int:
         """Go from ``x`` to the instruction that completes ``ROOT / x`` or ``Path(x)``, if any."""
@@ -269,10 +252,8 @@ class _UseClassifier:
         file_name_end = self._file_name_end_by_start.get(index + 1)
         if file_name_end is None:
             return False  # the next value is not a literal file name
-        return self._are_combined_into_path(folder_index=index, file_name_end=file_name_end)
 
-    def _are_combined_into_path(self, folder_index: int, file_name_end: int) -> bool:
-        """Return whether code joins a folder with the file name that it loads right after it."""
+        # The code must also join the folder with that file name.
         file_name = self._instructions[file_name_end].argument
         combining_instruction = self._instructions[file_name_end + 1]
         match _operation_of(combining_instruction):
@@ -281,7 +262,7 @@ class _UseClassifier:
             case "BINARY_OP", operator:  # ``folder / "a.csv"``
                 return bool(operator == "/")
             case _:  # ``os.path.join(folder, "a.csv")``
-                return folder_index in self._join_argument_indexes
+                return index in self._join_argument_indexes
 
     def _is_folder_in_f_string(self, index: int) -> bool:
         """Return whether the value at ``index`` is used like ``x`` in ``f"{x}/a.csv"``."""
@@ -414,13 +395,9 @@ def _indexes_of_plain_arguments(
     In ``Path(ROOT, download(DATA))``, that is only the load of ``ROOT``.
     """
     for arguments in calls:
-        for start, end in _split_arguments(instructions, arguments):
+        call = instructions[arguments.stop]
+        if call.name != "CALL":
+            continue  # not all arguments are positional
+        for start, end in operand_spans(instructions, arguments.stop, count=call.argument):
             if not any(op.name in ("CALL", "CALL_KW") for op in instructions[start:end]):
                 yield from range(start, end)
-
-
-def _split_arguments(instructions: Sequence[Instruction], arguments: range) -> Iterator[Span]:
-    """Yield the instructions of each argument of a call; none unless all are positional."""
-    call = instructions[arguments.stop]
-    if call.name == "CALL":
-        yield from operand_spans(instructions, arguments.stop, count=call.argument)

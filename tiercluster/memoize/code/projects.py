@@ -81,14 +81,12 @@ def possible_homes(path: str) -> Iterator[Home]:
     for folder in projects:
         yield _home_in_project(path, folder, project_name=folder.name)
 
-    yield _home_outside_projects(path)
-
-
-def _home_outside_projects(path: str) -> Home:
+    # Outside any project, the user's home directory takes the place of the checkout.
     for prefix in user_home_prefixes():
         if f"{path}/".startswith(prefix):
-            return _home_in_project(path, Path(prefix), project_name="~")
-    return Home(name=path)
+            yield _home_in_project(path, Path(prefix), project_name="~")
+            return
+    yield Home(name=path)
 
 
 def user_home_prefixes() -> tuple[str, ...]:
@@ -141,11 +139,7 @@ def _is_trusted(project_file: Path, code_path: str) -> bool:
         code_status = os.lstat(os_path.realpath(code_path))
     except OSError, ValueError:
         return False
-    return _owner_may_edit_code(file_status, code_status)
 
-
-def _owner_may_edit_code(file_status: os.stat_result, code_status: os.stat_result) -> bool:
-    """Return whether the user or the group that owns some file may also edit a file of code."""
     has_same_owner = file_status.st_uid == code_status.st_uid
     has_same_group = file_status.st_gid == code_status.st_gid
     group_may_edit_code = bool(code_status.st_mode & stat.S_IWGRP)
@@ -187,8 +181,22 @@ def _repository_names(checkout: Path) -> Iterator[str]:
     """Yield possible names for a Git repository, starting with one that all its clones share."""
     git_directory, origin_url = _follow_local_clones(checkout)
     if origin_url:
-        yield _repository_name_in(origin_url)
-    yield from _names_without_origin(git_directory)
+        # "git@host:acme/shop.git" gives "shop". That is the same for SSH, HTTPS and forks.
+        last_segment = re.split("[/:]", slashed(origin_url))[-1]
+        yield last_segment.removesuffix(".git").lower()
+
+    # The other names do not depend on a remote, and the most stable comes first.
+    # The oldest commit in the reflog stays the same when the repository is moved.
+    oldest_entry = _REFLOG_ENTRY.match(_read_text_or_empty(git_directory / "logs/HEAD"))
+    if oldest_entry:
+        yield oldest_entry[1][:NAME_CHARS]
+
+    is_in_use = any(os_path.exists(git_directory / name) for name in ("index", "packed-refs"))
+    if is_in_use:
+        location = os.fsencode(os_path.realpath(git_directory))
+        yield sha256(location).hexdigest()[:NAME_CHARS]
+
+    yield git_directory.parent.name
 
 
 def _follow_local_clones(checkout: Path) -> tuple[Path, str | None]:
@@ -207,12 +215,6 @@ def _follow_local_clones(checkout: Path) -> tuple[Path, str | None]:
             return git_directory, origin_url
         checkout = checkout / origin_url
     return git_directory, None
-
-
-def _repository_name_in(url: str) -> str:
-    """Return "shop" for "git@host:acme/shop.git". That is the same for SSH, HTTPS and forks."""
-    last_segment = re.split("[/:]", slashed(url))[-1]
-    return last_segment.removesuffix(".git").lower()
 
 
 def _origin_url(git_directory: Path) -> str | None:
@@ -236,21 +238,6 @@ def _git_directory_of(checkout: Path) -> Path:
     directory = checkout / (worktree_link or ".git")
     common_directory = _read_text_or_empty(directory / "commondir").strip()
     return Path(os_path.normpath(directory / common_directory))
-
-
-def _names_without_origin(git_directory: Path) -> Iterator[str]:
-    """Yield names for a Git repository that do not depend on a remote, the most stable first."""
-    # The oldest commit in the reflog stays the same when the repository is moved.
-    oldest_entry = _REFLOG_ENTRY.match(_read_text_or_empty(git_directory / "logs/HEAD"))
-    if oldest_entry:
-        yield oldest_entry[1][:NAME_CHARS]
-
-    is_in_use = any(os_path.exists(git_directory / name) for name in ("index", "packed-refs"))
-    if is_in_use:
-        location = os.fsencode(os_path.realpath(git_directory))
-        yield sha256(location).hexdigest()[:NAME_CHARS]
-
-    yield git_directory.parent.name
 
 
 def _read_text_or_empty(path: Path) -> str:

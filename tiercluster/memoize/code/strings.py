@@ -93,29 +93,19 @@ def _t_string_templates(
     for text in _t_string_texts(instructions, index):
         field_count = len(text.pieces) - 1
         if text.is_certain:
-            fields = _t_string_fields(instructions, index, field_count, parameters)
+            fields_tuple_index = index - 1
+            last_to_first = list(operand_spans(instructions, fields_tuple_index, field_count))
+            fields = [
+                _t_string_field(instructions[start:end], parameters)
+                for start, end in reversed(last_to_first)
+            ]
         else:
             fields = ["{}"] * field_count  # we cannot tell where the code for each field begins
-        yield _interleave(text.pieces, fields)
 
-
-def _t_string_fields(
-    instructions: Sequence[Instruction], index: int, count: int, parameters: Collection[str]
-) -> list[str]:
-    """Return the template text for each field of the BUILD_TEMPLATE at ``index``, in order."""
-    fields_tuple_index = index - 1
-    last_to_first = list(operand_spans(instructions, fields_tuple_index, count))
-    return [
-        _t_string_field(instructions[start:end], parameters)
-        for start, end in reversed(last_to_first)
-    ]
-
-
-def _interleave(pieces: Sequence[str], fields: Sequence[str]) -> str:
-    """Put a field between every two pieces: ["part_", ".csv"] and ["{}"] give "part_{}.csv"."""
-    first_piece, *other_pieces = pieces
-    pairs = zip(fields, other_pieces, strict=True)
-    return first_piece + "".join(field + piece for field, piece in pairs)
+        # Put a field between every two pieces: ["part_", ".csv"] and ["{}"] give "part_{}.csv".
+        first_piece, *other_pieces = text.pieces
+        pairs = zip(fields, other_pieces, strict=True)
+        yield first_piece + "".join(field + piece for field, piece in pairs)
 
 
 def _t_string_texts(instructions: Sequence[Instruction], index: int) -> Iterator[_TStringText]:
@@ -124,7 +114,10 @@ def _t_string_texts(instructions: Sequence[Instruction], index: int) -> Iterator
     Normally there is one result, such as ["part_", ".csv"]. If we cannot tell which tuple holds the
     pieces, we yield each tuple that has the right number of strings.
     """
-    piece_count = _count_literal_pieces(instructions, index)
+    fields_tuple = instructions[index - 1]
+    field_count: int = fields_tuple.argument if fields_tuple.name == "BUILD_TUPLE" else 0
+    piece_count = field_count + 1  # one piece before each field, and one at the end
+
     for position, is_certain in _find_possible_pieces(instructions, index):
         start, pieces = _literal_strings_ending_at(instructions, position)
         if len(pieces) != piece_count:
@@ -133,13 +126,6 @@ def _t_string_texts(instructions: Sequence[Instruction], index: int) -> Iterator
         yield _TStringText(pieces, indexes=range(start, position + 1), is_certain=is_certain)
         if is_certain:
             return
-
-
-def _count_literal_pieces(instructions: Sequence[Instruction], index: int) -> int:
-    """Return the number of literal pieces in the t-string of the BUILD_TEMPLATE at ``index``."""
-    fields_tuple = instructions[index - 1]
-    field_count: int = fields_tuple.argument if fields_tuple.name == "BUILD_TUPLE" else 0
-    return field_count + 1  # one piece before each field, and one at the end
 
 
 def _find_possible_pieces(
@@ -238,13 +224,7 @@ def _concatenated_file_name(
     last_term = instructions[index - 1].argument
     if type(last_term) is not str or not _FILE_NAME_ENDING.fullmatch(last_term):
         return None
-    return _concatenation_template(instructions, index, parameters)
 
-
-def _concatenation_template(
-    instructions: Sequence[Instruction], index: int, parameters: Collection[str]
-) -> str:
-    """Return the template for a chain of ``+`` operators, the last of which is at ``index``."""
     # ``a + b + c`` means ``(a + b) + c``, so take off the right operands one by one.
     template = ""
     while True:

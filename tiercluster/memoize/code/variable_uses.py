@@ -217,15 +217,15 @@ class _ValueTracer:
 
         # In ``value[key]`` and ``value / "text"``, the right operand lies above the value.
         is_left_operand = self._values_above_on_stack == 1 and current.name == "BINARY_OP"
-        return is_left_operand and self._follow_operator(current.argument, right_operand=previous)
+        if not is_left_operand:
+            return False
 
-    def _follow_operator(self, operator: str, right_operand: Instruction) -> bool:
-        """Record ``value[key]`` or ``value / "text"``. Return False for any other operator."""
-        is_text = right_operand.name == "LOAD_CONST" and type(right_operand.argument) is str
+        operator = current.argument
+        is_text = previous.name == "LOAD_CONST" and type(previous.argument) is str
         if operator == SUBSCRIPT:
             self.attribute_path.append(SUBSCRIPT)
         elif operator == "/" and is_text:
-            self.joined_segments.append(right_operand.argument)
+            self.joined_segments.append(previous.argument)
         else:
             return False
 
@@ -252,12 +252,19 @@ class _ValueTracer:
         """
         is_on_top_of_stack = self._values_above_on_stack == 0
         if is_on_top_of_stack:
-            return _find_assigned_attribute(current, following)
+            if current.name == "STORE_ATTR":  # value.name = ...
+                return str(current.argument)
+            if begins_augmented_assignment(current, following):  # value.name += ...
+                return str(following.argument)
+            return None
 
         is_below_key_or_operand = self._values_above_on_stack == 1
         if not is_below_key_or_operand:
             return None
-        if _assigns_item(current, following):
+
+        # ``value[key] += ...`` starts by copying both operands, to read the item and then store it.
+        is_augmented = current.matches("COPY", 2) and following.matches("COPY", 2)
+        if current.name == "STORE_SUBSCR" or is_augmented:
             return SUBSCRIPT
         if current.name == "BINARY_OP" and self._stores_same_variable(following):  # value += ...
             return ""
@@ -285,22 +292,6 @@ class _ValueTracer:
         # If no other value remains above it, the instruction's result has replaced the value.
         self._values_above_on_stack += instruction.stack_effect
         return self._values_above_on_stack >= 1
-
-
-def _find_assigned_attribute(current: Instruction, following: Instruction) -> str | None:
-    """Return "name" if these instructions are those of ``x.name = ...`` or ``x.name += ...``."""
-    if current.name == "STORE_ATTR":
-        return str(current.argument)
-    if begins_augmented_assignment(current, following):
-        return str(following.argument)
-    return None
-
-
-def _assigns_item(current: Instruction, following: Instruction) -> bool:
-    """Return whether these instructions are those of ``x[key] = ...`` or ``x[key] += ...``."""
-    # ``+=`` starts by copying both ``x`` and the key, to read the item and then store it.
-    is_augmented = current.matches("COPY", 2) and following.matches("COPY", 2)
-    return current.name == "STORE_SUBSCR" or is_augmented
 
 
 def _context_methods(instructions: Sequence[Instruction]) -> tuple[str, ...]:

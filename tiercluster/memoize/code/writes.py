@@ -51,19 +51,11 @@ def checks_before_writing(code: CodeType, writer: CodeType) -> bool:
         return False  # the code never calls the writer
 
     written_names = {write.name for write in writes_in(writer)}
-    return _reads_before_writing(code, written_names, helper_name)
-
-
-def _reads_before_writing(code: CodeType, names: AbstractSet[str], helper_name: str | None) -> bool:
-    """Return whether code reads one of these variables or attributes before it is written.
-
-    A call of the function ``helper_name`` counts as writing all of them.
-    """
-    not_yet_written = set[str | None](names)
+    not_yet_written = set[str | None](written_names)
     for statement in statements_of(code):
         for use in statement.uses:
             if helper_name is not None and use.last_name == helper_name:
-                return False
+                return False  # a call of the writer counts as writing all of the names
 
             not_yet_written.discard(_written_name(use))  # as for ``self.model = ...``
             if _may_read_any_of(use, not_yet_written):
@@ -110,27 +102,18 @@ def _writes_in_place(uses: Sequence[Use], tracker: _ParameterTracker) -> Iterato
         name = _written_name(use)
         if name is None:
             continue  # the variable is only read
-        yield Write(name, is_from_arguments=_stores_arguments(uses, index, tracker))
+
+        # Disregard an argument that also selects the destination, as in ``memo[key] = load(key)``.
+        # An assignment evaluates its left side last, so all remaining uses belong to that side.
+        destination = uses[index:] if use.access is Access.WRITE else [use]
+        in_statement = tracker.parameters_behind(uses)
+        in_destination = tracker.parameters_behind(destination)
+        yield Write(name, is_from_arguments=bool(in_statement - in_destination))
 
         # After ``items.append(limit)``, the variable ``items`` depends on ``limit`` too.
         changes_variable_itself = name == use.name
         if changes_variable_itself:
             tracker.record_flow(uses, into=name)
-
-
-def _stores_arguments(uses: Sequence[Use], write_index: int, tracker: _ParameterTracker) -> bool:
-    """Return whether a statement stores a value that is computed from the function's arguments.
-
-    An argument that also selects the destination is disregarded, as in ``memo[key] = load(key)``.
-    ``uses`` are the variables in the statement, and ``write_index`` is that of the one written to.
-    """
-    write = uses[write_index]
-    # An assignment evaluates its left side last, so all remaining uses belong to that side.
-    destination = uses[write_index:] if write.access is Access.WRITE else [write]
-
-    in_statement = tracker.parameters_behind(uses)
-    in_destination = tracker.parameters_behind(destination)
-    return bool(in_statement - in_destination)
 
 
 class _ParameterTracker:
