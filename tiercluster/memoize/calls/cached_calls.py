@@ -265,7 +265,9 @@ class CachedCalls:
         if self._ttl_s is not None:
             return KeepReason.TTL
 
-        if _is_async(self._function):  # it probably calls a service, which may cost money
+        # An async function probably calls a service, which may cost money.
+        undecorated = innermost(self._function)
+        if inspect.iscoroutinefunction(self._function) or inspect.iscoroutinefunction(undecorated):
             return KeepReason.ASYNC
         return None
 
@@ -399,7 +401,10 @@ class CachedCalls:
             payoff.has_slow_keys = call.check_s > NOTICEABLE_CHECK_S
             has_key = True
             if not call.key:  # it depends on files or URLs, which have to be read first
-                has_key = yield from self._try_adding_files_to_key(call)
+                completed = yield from self._try_deriving_key(complete_key(self._keys, call))
+                has_key = completed is not None
+                if has_key:
+                    record_files(call.keyed_paths)
 
         if not has_key:
             return (yield from self._run_uncached(args, kwargs))
@@ -528,14 +533,6 @@ class CachedCalls:
         """Return the call for these arguments, with its complete key."""
         return (yield from complete_key(self._keys, self._keys.scheme.call(args, kwargs)))
 
-    def _try_adding_files_to_key(self, call: Call) -> Procedure[bool]:
-        """Add the files and URLs to the key; False if one cannot be checked."""
-        completed = yield from self._try_deriving_key(complete_key(self._keys, call))
-        if completed is None:
-            return False
-        record_files(call.keyed_paths)
-        return True
-
     def _try_deriving_key[T](self, derivation: Procedure[T]) -> Procedure[T | None]:
         """Run the derivation of a key. Warn and return None if an input cannot be checked."""
         try:
@@ -562,16 +559,6 @@ class CachedCalls:
         if not switches.allows_runs():  # the call will raise `NotCached`, which gives the reason
             return
 
-        self._warn_about_missing_key(error, call)
-        short_reason = error.brief if isinstance(error, NoKey) else "its files cannot be hashed"
-        log_uncached_call(self._keys.name, short_reason)
-        yield from self._list_as_uncached(short_reason)
-
-    def _list_as_uncached(self, reason: str) -> Procedure[None]:
-        """Store why the function runs without the cache, for the listings."""
-        yield from self._api.circuit_breaker.guard(self._catalog.record_uncached_call(reason))
-
-    def _warn_about_missing_key(self, error: SerializationError, call: Call | None) -> None:
         from tiercluster.memoize.keys.obstacles import with_all_obstacles  # noqa: PLC0415
 
         caveat = Caveat(RUNS_UNCACHED, why_uncached(error))
@@ -586,6 +573,14 @@ class CachedCalls:
                 complete_error = with_all_obstacles(error, scheme, call.args, call.kwargs)
                 caveat = Caveat(RUNS_UNCACHED, complete_error.why)
             self.caveats.add(caveat)
+
+        short_reason = error.brief if isinstance(error, NoKey) else "its files cannot be hashed"
+        log_uncached_call(self._keys.name, short_reason)
+        yield from self._list_as_uncached(short_reason)
+
+    def _list_as_uncached(self, reason: str) -> Procedure[None]:
+        """Store why the function runs without the cache, for the listings."""
+        yield from self._api.circuit_breaker.guard(self._catalog.record_uncached_call(reason))
 
     # --- a miss -----------------------------------------------------------------------------------
 
@@ -908,7 +903,13 @@ class CachedCalls:
         except (UncheckableInput, SerializationError) as error:
             return self._explainer.explanation("bypassed", why_uncached(error))
 
-        own_call, *kept_calls = yield from self._read_kept_keys(call)
+        # The latest kept changes say under which other keys the call may have a result.
+        candidates = [call]
+        if self._history is not None:
+            yield from self._history.read()
+            candidates = self._history.with_kept_keys(call)
+
+        own_call, *kept_calls = candidates
         explanation = yield from self._explainer.explain(own_call)
         if explanation:
             return explanation
@@ -1041,13 +1042,6 @@ class CachedCalls:
                 return (yield from self._with_kept_keys(calls))
         return [history.with_kept_keys(call) for call in calls]
 
-    def _read_kept_keys(self, call: Call) -> Procedure[list[Call]]:
-        """Return a call and its copies with kept keys, according to the latest kept changes."""
-        if self._history is None:
-            return [call]
-        yield from self._history.read()
-        return self._history.with_kept_keys(call)
-
     def _with_seeds(self, call: Call, missed: Sequence[Call]) -> list[Call]:
         """Return keys that cover our random seed, for those that have missed because of a seed."""
         calls_with_seeds = []
@@ -1164,12 +1158,6 @@ def _inputs_to_track(api: Api, function: Callable[..., Any], caching: Caching) -
     if caching.key is not None:
         return tracking
     return with_project_options(tracking, api.options.untracked, api.options.hash_by)
-
-
-def _is_async(function: Callable[..., Any]) -> bool:
-    """Return whether a function, or the one inside its decorators, is an ``async def``."""
-    undecorated = innermost(function)
-    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(undecorated)
 
 
 def _fail_instead_of_running(step: Compute) -> Procedure[Any]:

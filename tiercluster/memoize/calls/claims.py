@@ -132,7 +132,8 @@ class Claim:
             self.has_failed = True
             raise
         except BaseException:
-            yield from self._withdraw_after_interrupt()
+            # The user may have pressed Ctrl-C because the cluster hangs, so try only briefly.
+            yield from with_deadline(monotonic() + INTERRUPTED_S, withdraw([self]))
             raise
         finally:
             # However the read has ended, ``read.claimed`` has a version if the store has added our
@@ -141,13 +142,6 @@ class Claim:
             claimed_version = read.claimed
             if claimed_version:
                 _record_claimed_versions([self], read, [claimed_version])
-
-    def _withdraw_after_interrupt(self) -> Procedure[None]:
-        """Remove our claim entry after an interruption such as Ctrl-C.
-
-        The user may have interrupted because the cluster hangs, so this tries only briefly.
-        """
-        return with_deadline(monotonic() + INTERRUPTED_S, withdraw([self]))
 
     def move_to(self, key: Key, *, is_exclusive: bool) -> Procedure[bool]:
         """Claim another key instead of the current one, and return whether that succeeded.
@@ -306,16 +300,11 @@ class EarlyClaims:
         batch_size = len(keys)
         early_claims = self.unused[:batch_size]
         are_keys_unchanged = [claim.key for claim in early_claims] == keys
-        if not are_keys_unchanged:
-            return self._hand_over_matching(keys)
+        if are_keys_unchanged:
+            del self.unused[:batch_size]
+            return early_claims
 
-        del self.unused[:batch_size]
-        return early_claims
-
-    def _hand_over_matching(self, keys: Sequence[Key]) -> list[Claim]:
-        """Return the early claim for each key of the next batch that has one, or a new claim."""
-        batch_size = len(keys)
-        unmatched_by_key = {claim.key: claim for claim in self.unused[:batch_size]}
+        unmatched_by_key = {claim.key: claim for claim in early_claims}
         batch_claims = []
         for key in keys:
             if key in unmatched_by_key:
@@ -492,23 +481,20 @@ def _claim_unusable_entries(claims: Sequence[Claim]) -> Procedure[None]:
             continue
 
         claim.version = entry.version
-        is_claim_entry = is_claim(entry.data, entry.flags)  # of another caller that is computing
-        if _lasts_long_enough(entry.ttl, is_claim_entry=is_claim_entry):
+        if is_claim(entry.data, entry.flags):
+            # Another caller is computing, and began before us. Replacing its claim entry would stop
+            # it from storing its result, so less time is enough here.
+            lasts_long_enough = _outlasts_computation(entry.ttl)
+        else:
+            lasts_long_enough = entry.ttl is None or entry.ttl >= CLAIM_S
+
+        if lasts_long_enough:
             claim.state = State.SHARED  # knowing the entry's version is all that we need
         else:
             expiring_soon.append(claim)
 
     if expiring_soon:
         yield from _write_claim_entries(Mode.CAS, expiring_soon)
-
-
-def _lasts_long_enough(ttl_s: float | None, *, is_claim_entry: bool) -> bool:
-    """Return whether an entry with this remaining TTL lasts long enough to serve as a claim."""
-    if is_claim_entry:
-        # Another caller is computing, and began before us. Replacing its claim entry would stop it
-        # from storing its result, so less time is enough here.
-        return _outlasts_computation(ttl_s)
-    return ttl_s is None or ttl_s >= CLAIM_S
 
 
 def _outlasts_computation(ttl_s: float | None) -> bool:
@@ -695,21 +681,17 @@ def withdraw(claims: Sequence[Claim]) -> Procedure[None]:
         _set_state(State.UNCLAIMED, chunk)
 
 
-def _find_own_claim_entries(claims: Sequence[Claim]) -> Procedure[None]:
-    """After an interrupted request, mark the claims as OWNED whose entries it did store."""
-    peek = PeekOp(_keys_of(claims), with_heads=True)
-    yield peek
-    for claim, header, version in zip(claims, peek.heads, peek.versions, strict=True):
-        if header == encode_claim(claim.token):
-            claim.version = version
-            claim.state = State.OWNED
-
-
 def _remove_claim_entries(claims: Sequence[Claim]) -> Procedure[None]:
     """Remove our claim entries, unless a result has replaced them."""
+    # After an interrupted request, find out which of the claim entries it did store.
     interrupted = _in_state(State.REQUESTED, claims)
     if interrupted:
-        yield from _find_own_claim_entries(interrupted)
+        peek = PeekOp(_keys_of(interrupted), with_heads=True)
+        yield peek
+        for claim, header, version in zip(interrupted, peek.heads, peek.versions, strict=True):
+            if header == encode_claim(claim.token):
+                claim.version = version
+                claim.state = State.OWNED
 
     # Overwrite the claim entries with a TTL of 0 instead of deleting them. A bulk delete cannot
     # check each key's version, so it might remove a result. Also, a delete makes a node with a

@@ -155,7 +155,14 @@ def _require_start_state(
     # item's position, which is not in its key.
     was_seeded = start != UNSEEDED[:STATE_BYTES]
     if was_seeded and (is_batch or not after.pack()):
-        draws.hidden_inputs.append(_describe_unrepeatable_draw(generator))
+        unrepeatable_draw = HiddenInput(
+            f"it draws from the seeded global generator of {generator}, and a cache hit could not "
+            "repeat those draws",
+            "Seed the generator in the function's first statement, or make sure that the draws "
+            "cannot affect the result",
+            name=f"seed:{generator}",
+        )
+        draws.hidden_inputs.append(unrepeatable_draw)
 
 
 def _require_end_state(
@@ -178,7 +185,9 @@ def _is_only_for_pauses(call: Call, generator: str, used_network: bool) -> bool:
     result, so the generator's state need not prevent a hit. If in doubt, the answer is False.
     """
     packages = call.library_packages
-    if _has_own_draws(call, generator) or _uses_sampling_library(packages, generator):
+    if _has_own_draws(call, generator):
+        return False
+    if not packages.isdisjoint(_SAMPLERS.get(generator, ())):  # a library such as pandas samples
         return False
 
     if generator != "random":  # Libraries do not use other generators, like numpy's, for pauses.
@@ -187,23 +196,17 @@ def _is_only_for_pauses(call: Call, generator: str, used_network: bool) -> bool:
     # Network clients and retry libraries take their pauses from Python's module `random`.
     uses_retry_library = not RETRY_LIBRARIES.isdisjoint(packages)
     may_have_paused = _has_random_pause(call, generator) or used_network or uses_retry_library
-    return may_have_paused and not _may_any_library_sample(packages)
+    if not may_have_paused:
+        return False
 
-
-def _uses_sampling_library(packages: Set[str], generator: str) -> bool:
-    """Return whether one of these packages takes samples from a generator, as pandas does."""
-    return not packages.isdisjoint(_SAMPLERS.get(generator, ()))
+    # No other library may seem to use `random` for more than pauses.
+    libraries = filter(is_library, packages - RETRY_LIBRARIES - {"tiercluster"})
+    return not any(_may_sample(library, module_count=len(sys.modules)) for library in libraries)
 
 
 def _has_random_pause(call: Call, generator: str) -> bool:
     """Return whether the user's code takes the length of a pause from this generator."""
     return any(generator in code.random_use.pausing_generators for code in call.reachable_code)
-
-
-def _may_any_library_sample(packages: Set[str]) -> bool:
-    """Return whether a library among these packages seems to use `random` for more than pauses."""
-    libraries = filter(is_library, packages - RETRY_LIBRARIES - {"tiercluster"})
-    return any(_may_sample(library, module_count=len(sys.modules)) for library in libraries)
 
 
 @lru_cache(MAX_MODULES)
@@ -240,14 +243,4 @@ def _has_own_draws(call: Call, generator: str) -> bool:
         draw.generator == generator and may_run(draw.code, mentioned_names)
         for code in call.reachable_code
         for draw in code.random_use.draws
-    )
-
-
-def _describe_unrepeatable_draw(generator: str) -> HiddenInput:
-    return HiddenInput(
-        f"it draws from the seeded global generator of {generator}, and a cache hit could not "
-        "repeat those draws",
-        "Seed the generator in the function's first statement, or make sure that the draws cannot "
-        "affect the result",
-        name=f"seed:{generator}",
     )

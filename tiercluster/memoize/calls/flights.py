@@ -12,7 +12,7 @@ any case after `MAX_WAIT_S`, since the function may even send a request to its o
 from __future__ import annotations
 
 import os
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Hashable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import Enum, auto
@@ -97,47 +97,32 @@ class Flight:
         stuck.
         """
         callers_flights = _enclosing_flights()  # the runs of the cached functions that call us
-        if not self._try_adding_waiters(callers_flights):
-            return None
 
-        try:
-            yield from self._poll_until_ended()
-        finally:
-            self._remove_waiters(callers_flights)
-        return self.ending
-
-    def _try_adding_waiters(self, waiters: Sequence[Flight]) -> bool:
-        """Note that other runs are waiting for this one. Return False if that would deadlock.
-
-        If ``a()`` calls ``b()`` in one thread, and ``b()`` calls ``a()`` in another, each would
-        wait for the other.
-        """
+        # Note that those runs are waiting for this one, unless that would deadlock. If ``a()``
+        # calls ``b()`` in one thread, and ``b()`` calls ``a()`` in another, each would wait for
+        # the other.
         with fork_lock():
-            would_deadlock = any(self._waits_for(waiter) for waiter in waiters)
+            would_deadlock = any(self._waits_for(waiter) for waiter in callers_flights)
             if would_deadlock:
-                return False
-            for waiter in waiters:
+                return None
+            for waiter in callers_flights:
                 waiter._awaited_flights.append(self)
-        return True
 
-    def _remove_waiters(self, waiters: Sequence[Flight]) -> None:
-        for waiter in waiters:
-            waiter._awaited_flights.remove(self)
+        # Polling works alike for threads, greenlets and event loops.
+        try:
+            began_at = monotonic()
+            while self.ending is None:
+                waited_s = monotonic() - began_at
+                if waited_s >= MAX_WAIT_S or self._is_stalled():
+                    break
 
-    def _poll_until_ended(self) -> Procedure[None]:
-        """Pause until this flight has ended, seems to be stuck, or has taken too long.
-
-        Polling works alike for threads, greenlets and event loops.
-        """
-        began_at = monotonic()
-        while self.ending is None:
-            waited_s = monotonic() - began_at
-            if waited_s >= MAX_WAIT_S or self._is_stalled():
-                return
-
-            # The pauses grow with the time that we have waited.
-            pause_s = MIN_POLL_INTERVAL_S + POLL_SHARE * waited_s
-            yield Pause(min(pause_s, MAX_POLL_INTERVAL_S))
+                # The pauses grow with the time that we have waited.
+                pause_s = MIN_POLL_INTERVAL_S + POLL_SHARE * waited_s
+                yield Pause(min(pause_s, MAX_POLL_INTERVAL_S))
+        finally:
+            for waiter in callers_flights:
+                waiter._awaited_flights.remove(self)
+        return self.ending
 
     def _is_stalled(self) -> bool:
         """Look at the flight's thread now and then, however many callers are waiting."""

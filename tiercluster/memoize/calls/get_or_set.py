@@ -107,14 +107,11 @@ class ValueLoader:
             self.api.lookups.count(is_hit=True)
             return cached.value
 
-        outcome = yield from self._release_key_after(self._load(lock, started_at, deadline))
-        return outcome.value
-
-    def _release_key_after(self, load: Procedure[Outcome]) -> Procedure[Outcome]:
-        """Run ``load``. However it ends, release the key if it is still reserved."""
+        # However the loading ends, release the key if it is still reserved.
+        load = self._load(lock, started_at, deadline)
         outcome = yield from claims.withdraw_on_error([self._claim], load)
         yield from claims.withdraw([self._claim])
-        return outcome
+        return outcome.value
 
     def _load(
         self, lock: SingleFlightLock | None, started_at: float, deadline: float
@@ -139,7 +136,22 @@ class ValueLoader:
             return Outcome(value, Status.UNPREPARED)
 
         metadata = metadata._replace(cost_s=cost_s)
-        status = yield from self._store_if_safe(value, metadata, inheritance, lock_state)
+
+        # Store the value with its inherited tags, unless we could overlook their invalidation.
+        inherited_tags = yield from inheritance.finish(own_tag_count=len(metadata.tokens))
+        if not inheritance.is_complete:  # reading the state of a tag has failed
+            return Outcome(value, Status.UNPREPARED)
+
+        if inheritance.hidden_inputs:  # for example, there are too many tags
+            error = SerializationError(inheritance.hidden_inputs[0].reason)
+            self.api.swallowed.note(error, NOT_CACHED)
+            return Outcome(value, Status.NOT_STORED)
+
+        metadata = add_inherited(inherited_tags, metadata)
+        ttl_s = inheritance.limit_ttl(self._source.ttl_s)
+        store_once = partial(self._store, value, metadata, ttl_s)
+        store = lock_state.store_with_retries(self.api, store_once, metadata.cost_s)
+        status = yield from self.api.errors.best_effort(store, fallback=Status.NOT_STORED)
         return Outcome(value, status)
 
     def _compute(
@@ -149,25 +161,6 @@ class ValueLoader:
         if not callable(self._value_or_function):
             return self._value_or_function, 0.0
         return (yield from inheritance.run(lock_state.compute_timed(self._value_or_function)))
-
-    def _store_if_safe(
-        self, value: Any, metadata: Metadata, inheritance: Inheritance, lock_state: LockState
-    ) -> Procedure[Status]:
-        """Store a value with its inherited tags, unless we could overlook their invalidation."""
-        inherited_tags = yield from inheritance.finish(own_tag_count=len(metadata.tokens))
-        if not inheritance.is_complete:  # reading the state of a tag has failed
-            return Status.UNPREPARED
-
-        if inheritance.hidden_inputs:  # for example, there are too many tags
-            error = SerializationError(inheritance.hidden_inputs[0].reason)
-            self.api.swallowed.note(error, NOT_CACHED)
-            return Status.NOT_STORED
-
-        metadata = add_inherited(inherited_tags, metadata)
-        ttl_s = inheritance.limit_ttl(self._source.ttl_s)
-        store_once = partial(self._store, value, metadata, ttl_s)
-        store = lock_state.store_with_retries(self.api, store_once, metadata.cost_s)
-        return (yield from self.api.errors.best_effort(store, fallback=Status.NOT_STORED))
 
     def can_prepare(self) -> Procedure[bool]:
         metadata = yield from self._prepare(LockState())

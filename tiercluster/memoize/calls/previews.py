@@ -189,18 +189,14 @@ def _format_field_value(item: Any, hidden_types: tuple[type, ...], *, may_nest: 
     cls = type(item)
     is_numpy_number = derives_from(cls, "numpy:number")
     if item is None or cls in (bool, int, float) or is_numpy_number:
-        return _format_number(item, hidden_types)
+        # Round a float, so that all the numbers of a record fit into a preview.
+        if isinstance(item, float) and not isinstance(item, hidden_types):
+            return str(float(f"{item:.6g}"))
+        return _format_value(item, hidden_types)
 
     if may_nest and _fields_of(item) and not _is_hidden(cls, hidden_types):
         return _format_fields(cls, _fields_of(item), hidden_types, may_nest=False)
     return None
-
-
-def _format_number(number: Any, hidden_types: tuple[type, ...]) -> str:
-    """Round a float, so that all the numbers of a record fit into a preview."""
-    if isinstance(number, float) and not isinstance(number, hidden_types):
-        return str(float(f"{number:.6g}"))
-    return _format_value(number, hidden_types)
 
 
 def _announces_secret(items: Sequence[Any]) -> bool:

@@ -106,11 +106,20 @@ class ResultWriter(NamedTuple):
         Returns:
             Whether the result was queued.
         """
-        if not self._should_defer(write):
+        breaker = self.api.circuit_breaker
+        is_in_outage = breaker.is_open
+        is_persistent = bool(write.entry.flags & PERSISTENT)
+        is_worth_keeping = is_persistent or write.metadata.cost_s >= COSTLY_S
+        if not (is_in_outage and is_worth_keeping and breaker.has_room(write.size_bytes)):
             return False
 
+        # The buffers of a large result are the memory of its arrays, which the caller may change.
         try:
-            write_copy = _copy_write(write)
+            data = write.entry.data
+            if isinstance(data, Large):
+                data = data._replace(buffers=[bytes(buffer) for buffer in data.buffers])
+            entry_copy = write.entry._replace(data=data)
+            write_copy = write._replace(entry=entry_copy)
         except MemoryError:
             return False
 
@@ -123,21 +132,15 @@ class ResultWriter(NamedTuple):
         )
         return self.api.circuit_breaker.defer(deferred)
 
-    def _should_defer(self, write: EncodedResult) -> bool:
-        """Return whether there is an outage, and this result is worth keeping until it is over."""
-        breaker = self.api.circuit_breaker
-        is_in_outage = breaker.is_open
-        is_persistent = bool(write.entry.flags & PERSISTENT)
-        is_worth_keeping = is_persistent or write.metadata.cost_s >= COSTLY_S
-        return is_in_outage and is_worth_keeping and breaker.has_room(write.size_bytes)
-
     def _store_deferred(self, write: EncodedResult, deferred_at: float) -> Procedure[bool]:
         """Store a result after an outage for the rest of its TTL, and return whether that worked.
 
         The result is dropped if it has expired, or this client has tried to invalidate it.
         """
         claim = write.entry.claim
-        remaining_ttl_s = self._remaining_ttl_s(since=deferred_at)
+        remaining_ttl_s = None
+        if self.ttl_s is not None:
+            remaining_ttl_s = self.ttl_s - (monotonic() - deferred_at)
         has_expired = remaining_ttl_s is not None and remaining_ttl_s <= 0
         if self._has_pending_invalidation(write) or has_expired:
             yield from claims.withdraw([claim])
@@ -148,30 +151,8 @@ class ResultWriter(NamedTuple):
         yield from self.record_stored([write])
         return claim.state is State.STORED
 
-    def _remaining_ttl_s(self, since: float) -> float | None:
-        """Return what is left of a TTL that began at this monotonic time; None without a TTL."""
-        if self.ttl_s is None:
-            return None
-        return self.ttl_s - (monotonic() - since)
-
     def _has_pending_invalidation(self, write: EncodedResult) -> bool:
         """Return whether a delete of the result's key, or of one of its tags, is still queued."""
         tag_keys = self.api.tags.encode_keys(tag for tag, _ in write.metadata.tokens)
         keys = [write.entry.claim.encoded_key, *tag_keys]
         return any(self.api.unconfirmed.hides(key) for key in keys)
-
-
-def _copy_write(write: EncodedResult) -> EncodedResult:
-    """Return a copy that stays the same if the user changes the result."""
-    entry_copy = write.entry._replace(data=_copy_data(write.entry.data))
-    return write._replace(entry=entry_copy)
-
-
-def _copy_data(data: bytes | Large) -> bytes | Large:
-    """Return encoded data that shares no memory with the result.
-
-    The buffers of a large result are the memory of its arrays, which the caller may change.
-    """
-    if isinstance(data, Large):
-        return data._replace(buffers=[bytes(buffer) for buffer in data.buffers])
-    return data

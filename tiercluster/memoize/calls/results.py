@@ -395,11 +395,12 @@ class CacheFill:
         2. Nobody has written or deleted the key during our run, so our claim is still intact.
            Otherwise the compare-and-set that stores the result would fail.
         """
-        claims_without_inputs = [
-            self._claims[index]
-            for index, result in results.items()
-            if not self._has_recorded_inputs(result)
-        ]
+        claims_without_inputs = []
+        for index, result in results.items():
+            trace = unpack_trace(result.metadata.trace)
+            has_recorded_inputs = self._extra_inputs or (trace is not None and trace.inputs)
+            if not has_recorded_inputs:
+                claims_without_inputs.append(self._claims[index])
         staying_claims = yield from claims.find_intact(claims_without_inputs)
 
         return {
@@ -407,10 +408,6 @@ class CacheFill:
             for index, result in results.items()
             if self._claims[index] not in staying_claims
         }
-
-    def _has_recorded_inputs(self, result: Storable) -> bool:
-        trace = unpack_trace(result.metadata.trace)
-        return bool(self._extra_inputs or (trace is not None and trace.inputs))
 
     # --- after the run ----------------------------------------------------------------------------
 
@@ -496,9 +493,16 @@ class CacheFill:
         # 4. If this is a packed item result, let the next item results copy its entry and skip
         # steps 1 to 3.
         if is_bulk and type(value_to_encode) is bytes and type(entry) is bytes:
-            self._remember_item_result_template(
-                result, metadata, item_result=value_to_encode, entry=entry, flags=flags
+            is_metadata_shared_by_item_results = (
+                metadata is result.metadata or metadata in self._completed_metadata.values()
             )
+            if is_metadata_shared_by_item_results:
+                header, found_item_result, trailer = entry.partition(value_to_encode)
+                is_uncompressed = found_item_result and trailer == metadata.trace
+                if is_uncompressed:
+                    self._item_result_template = _ItemResultTemplate(
+                        result.metadata, len(value_to_encode), header, trailer, flags
+                    )
 
         size_bytes = sum(map(len, draft.buffers))
         return self._build_write(index, result, entry, flags, size_bytes=size_bytes)
@@ -541,23 +545,6 @@ class CacheFill:
                 entry = _new(Entry, (claim, data, flags, no_record))
                 writes.append(_new(EncodedResult, (index, entry, metadata, size_bytes, no_record)))
         return writes
-
-    def _remember_item_result_template(
-        self, result: Storable, metadata: Metadata, *, item_result: bytes, entry: bytes, flags: int
-    ) -> None:
-        """Keep the bytes around an item result in its entry, to encode the next one quickly."""
-        is_metadata_shared_by_item_results = (
-            metadata is result.metadata or metadata in self._completed_metadata.values()
-        )
-        if not is_metadata_shared_by_item_results:
-            return
-
-        header, found_item_result, trailer = entry.partition(item_result)
-        is_uncompressed = found_item_result and trailer == metadata.trace
-        if is_uncompressed:
-            self._item_result_template = _ItemResultTemplate(
-                result.metadata, len(item_result), header, trailer, flags
-            )
 
     def _complete_trace(
         self, result: Storable, pickle_inputs: tuple[Input, ...], *, has_project_path: bool

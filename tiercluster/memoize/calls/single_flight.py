@@ -533,7 +533,14 @@ class SingleFlight:
             has_begun_computing = True
             state_as_holder = replace(lock_state, is_exclusive=True)
             outcome = yield from self._loader.compute_and_store(state_as_holder)
-            is_cacheable = yield from self._is_cacheable(outcome.status)
+
+            # If the next holder could not cache its value either, the waiting callers gain nothing
+            # from the lock. But a failover at the start of a long function is probably over by now.
+            # Then only one of the waiting callers should compute next, not all of them.
+            if outcome.status is Status.UNPREPARED:
+                is_cacheable = yield from self._loader.can_prepare()
+            else:
+                is_cacheable = outcome.status is not Status.NOT_STORED
         except GeneratorExit:  # we are being closed, and cannot send a request to release the lock
             raise
         except BaseException as error:
@@ -547,18 +554,6 @@ class SingleFlight:
         else:
             yield from self._release(cache_lock, leave_failure_marker=not is_cacheable)
         return outcome
-
-    def _is_cacheable(self, status: Status) -> Procedure[bool]:
-        """Return whether the value was cached, or the next holder's value would be.
-
-        If not, the waiting callers gain nothing from the lock, and are told so by a failure marker.
-
-        A failover at the start of a long function leaves this value uncached, but is probably over
-        by now. Then only one of the waiting callers should compute next, not all of them.
-        """
-        if status is Status.UNPREPARED:
-            return (yield from self._loader.can_prepare())
-        return status is not Status.NOT_STORED
 
     def _release(
         self, cache_lock: CacheLock, *, leave_failure_marker: bool = False

@@ -80,19 +80,10 @@ def read_stored_variants(
     their inputs have changed, and downloads no large values.
     """
     all_keys = [variant_key for key in encoded_keys for variant_key in variant_keys(key)]
-    stored = yield from _read_valid_entries(api, all_keys)
 
-    # A large result is stored in several parts, and is useless if one of them has been evicted.
-    incomplete_keys = yield from _find_incomplete(api, stored)
-    for key in incomplete_keys:
-        del stored[key]
-    return stored
-
-
-def _read_valid_entries(api: Api, keys: Sequence[bytes]) -> Procedure[dict[bytes, StoredVariant]]:
-    """Return the valid entries under these keys, using as many requests as their sizes need."""
+    # Read the valid entries, with as many requests as their sizes need.
     stored: dict[bytes, StoredVariant] = {}
-    unread_keys = list(dict.fromkeys(keys))
+    unread_keys = list(dict.fromkeys(all_keys))
     while unread_keys:
         read = ShortGetOp(unread_keys, meta=True)
         read.inline_bytes = api.store.inline_bytes
@@ -102,19 +93,15 @@ def _read_valid_entries(api: Api, keys: Sequence[bytes]) -> Procedure[dict[bytes
         for position, entry in entries.items():
             stored[unread_keys[position]] = StoredVariant(entry, read, position)
         unread_keys = list(read.left_out)  # those whose values did not fit into the reply
-    return stored
 
-
-def _find_incomplete(api: Api, stored: Mapping[bytes, StoredVariant]) -> Procedure[list[bytes]]:
-    """Return the keys of the large results that have lost some of their parts."""
+    # A large result is stored in several parts, and is useless if one of them has been evicted.
     large_keys = [key for key, variant in stored.items() if variant.entry.flags == MANIFEST]
-    if not large_keys:
-        return []
-
-    _, are_complete = yield from peek_results(api, large_keys)
-    return [
-        key for key, is_complete in zip(large_keys, are_complete, strict=True) if not is_complete
-    ]
+    if large_keys:
+        _, are_complete = yield from peek_results(api, large_keys)
+        for key, is_complete in zip(large_keys, are_complete, strict=True):
+            if not is_complete:
+                del stored[key]
+    return stored
 
 
 class Choice(NamedTuple):
@@ -227,20 +214,19 @@ class Variants:
             return  # The answer is known already.
         self._has_tried_detection = True
 
-        has_later_variant = yield from self._has_later_variant(_sample_evenly(missed_calls))
-        if has_later_variant:
-            scheme.searches_all_variants = True
-
-    def _has_later_variant(self, calls: Sequence[Call]) -> Procedure[bool]:
-        """Return whether any of these calls has more than its first variant; False on an error."""
-        first_keys = self._api.space.encode_keys([call.key for call in calls])
+        step = len(missed_calls) // MAX_SAMPLED_CALLS + 1
+        sampled_calls = missed_calls[::step]
+        first_keys = self._api.space.encode_keys([call.key for call in sampled_calls])
         later_keys = [key for first_key in first_keys for key in variant_keys(first_key)[1:]]
         try:
             peek = PeekOp(later_keys)
             yield peek
         except TierclusterError:
-            return False
-        return any(peek.versions)  # an absent key has version 0
+            return
+
+        has_later_variant = any(peek.versions)  # an absent key has version 0
+        if has_later_variant:
+            scheme.searches_all_variants = True
 
     def choose(
         self, calls: Sequence[Call], *, force_search: bool = False
@@ -257,18 +243,15 @@ class Variants:
 
         choices: list[Choice] = []
         for start in range(0, len(calls), MAX_CALLS_PER_READ):
-            choices += yield from self._try_to_choose(calls[start : start + MAX_CALLS_PER_READ])
+            chunk = calls[start : start + MAX_CALLS_PER_READ]
+            chosen = yield from self._api.errors.or_recompute(self._read_and_choose(chunk))
+            choices += _keep_current_keys(chunk) if chosen is None else chosen
         return choices
 
     def find_first(self, calls: Sequence[Call]) -> Procedure[Choice | None]:
         """Return the usable result of the first of these calls that has one, with a single read."""
         choices = yield from self._read_and_choose(calls, stop_at_hit=True)
         return choices[-1] if choices[-1].cached is not None else None
-
-    def _try_to_choose(self, calls: Sequence[Call]) -> Procedure[list[Choice]]:
-        """Choose a variant for each call, or keep the current keys if the read fails."""
-        choices = yield from self._api.errors.or_recompute(self._read_and_choose(calls))
-        return _keep_current_keys(calls) if choices is None else choices
 
     def _read_and_choose(
         self, calls: Sequence[Call], *, stop_at_hit: bool = False
@@ -330,12 +313,6 @@ def _keep_current_keys(calls: Sequence[Call]) -> list[Choice]:
     return [Choice(call) for call in calls]
 
 
-def _sample_evenly(calls: Sequence[Call]) -> Sequence[Call]:
-    """Return at most `MAX_SAMPLED_CALLS` of the calls, at equal distances."""
-    step = len(calls) // MAX_SAMPLED_CALLS + 1
-    return calls[::step]
-
-
 def _variant_for_new_result(stored: Mapping[int, StoredVariant], our_checkout: bytes) -> int:
     """Return the number of the variant in which to store a new result, perhaps replacing one.
 
@@ -352,15 +329,8 @@ def _variant_for_new_result(stored: Mapping[int, StoredVariant], our_checkout: b
         if number not in stored:
             return number
 
-    return _variant_to_evict(stored, our_checkout)
-
-
-def _variant_to_evict(stored: Mapping[int, StoredVariant], our_checkout: bytes) -> int:
-    """Return the oldest variant of the checkout (copy of the project) that has the most results.
-
-    So if one user's input file changes daily, they replace their own results and not those of
-    their colleagues. ``stored`` is ordered from oldest to newest.
-    """
+    # Evict the oldest variant of the checkout that has the most results. So if one user's input
+    # file changes daily, they replace their own results and not those of their colleagues.
     checkouts = {number: variant.checkout for number, variant in stored.items()}
     result_counts = Counter(checkouts.values())
     result_counts[our_checkout] += 1  # for the result that we are about to store
