@@ -135,12 +135,14 @@ class BatchParameters:
         parameters = signature_of(function, follow_wrapped=True).parameters
         names = list(parameters)
         self._positional_names = _positional_names(parameters)
-        self._items_position = _position_of_items(names, function_name)
+
+        # The items are the first parameter besides ``self`` or ``cls``.
+        is_method = bool(names) and names[0] in ("self", "cls")
+        self._items_position = 1 if is_method else 0
+        if len(names) <= self._items_position:
+            raise TypeError(f"{function_name} must take a list of items as its first argument")
         self.items_name = names[self._items_position]
 
-        self._check_option_names(parameters)
-
-    def _check_option_names(self, parameters: Mapping[str, Parameter]) -> None:
         kinds = {parameter.kind for parameter in parameters.values()}
         accepts_any_keyword = Parameter.VAR_KEYWORD in kinds
         for name in (*self._split, *self._shared):
@@ -161,29 +163,14 @@ class BatchParameters:
             TypeError: The items are not a list or a similar iterable.
             ValueError: A split argument does not have one row for each item.
         """
-        argument = self._find_items_argument(args, kwargs)
-        items = self._list_items(argument.value)
-        batch = Batch(args, kwargs, argument.location, items, split_arguments=())
-        return batch._replace(split_arguments=self._find_split_arguments(batch))
+        location: Location
+        if self._items_position < len(args):
+            location = self._items_position
+            items = args[self._items_position]
+        else:
+            location = self.items_name
+            items = kwargs.get(self.items_name)
 
-    def _find_items_argument(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> NamedArgument:
-        """Return the argument with the items, whether it was passed by position or by keyword."""
-        name = self.items_name
-        position = self._items_position
-        if position < len(args):
-            return NamedArgument(name, location=position, value=args[position])
-        return NamedArgument(name, location=name, value=kwargs.get(name))
-
-    def _find_split_arguments(self, batch: Batch) -> list[NamedArgument]:
-        """Return the arguments that ``split=`` lists and that are not None, sorted by name."""
-        split_arguments = [
-            self._validate_split_argument(argument, item_count=len(batch.items))
-            for argument in self._other_arguments(batch)
-            if argument.name in self._split and argument.value is not None
-        ]
-        return sorted(split_arguments, key=lambda argument: argument.name)
-
-    def _list_items(self, items: Any) -> list[Any]:
         # Iterating over these would give characters, keys or column names.
         is_misleading = isinstance(items, str | bytes | Mapping) or is_table(items)
         if is_misleading or not isinstance(items, Iterable):
@@ -191,7 +178,15 @@ class BatchParameters:
                 f"{self._function_name} takes a list of items as {self.items_name!r}, "
                 f"not a {type(items).__name__}"
             )
-        return list(items)
+        batch = Batch(args, kwargs, location, list(items), split_arguments=())
+
+        split_arguments = [
+            self._validate_split_argument(argument, item_count=len(batch.items))
+            for argument in self._other_arguments(batch)
+            if argument.name in self._split and argument.value is not None
+        ]
+        sorted_by_name = sorted(split_arguments, key=lambda argument: argument.name)
+        return batch._replace(split_arguments=sorted_by_name)
 
     def _validate_split_argument(self, argument: NamedArgument, item_count: int) -> NamedArgument:
         """Check that an argument has a row for each item, and return it in an indexable form."""
@@ -199,7 +194,8 @@ class BatchParameters:
         if issubclass(type(value), Iterator | MappingView):
             value = list(value)
 
-        if any(_count_rows(column) != item_count for column in _columns_of(value)):
+        columns = value.values() if isinstance(value, Mapping) else [value]
+        if any(_count_rows(column) != item_count for column in columns):
             raise ValueError(
                 f"{self._function_name} lists {argument.name!r} in split=, so that argument must "
                 f"have {item_count} rows, one for each item"
@@ -242,20 +238,6 @@ def _positional_names(parameters: Mapping[str, Parameter]) -> list[str]:
     return [name for name, parameter in parameters.items() if parameter.kind not in keyword_kinds]
 
 
-def _position_of_items(parameter_names: Sequence[str], function_name: str) -> int:
-    """Return the position of the list of items: the first parameter besides ``self`` or ``cls``."""
-    is_method = bool(parameter_names) and parameter_names[0] in ("self", "cls")
-    position = 1 if is_method else 0
-    if len(parameter_names) <= position:
-        raise TypeError(f"{function_name} must take a list of items as its first argument")
-    return position
-
-
-def _columns_of(value: Any) -> Collection[Any]:
-    """Return the columns of a split argument. A mapping has one under each key."""
-    return value.values() if isinstance(value, Mapping) else [value]
-
-
 def _count_rows(value: Any) -> int | None:
     """Return the number of rows of a sequence, array or table; None for anything else."""
     # Attributes are looked up on the class, so that no ``__getattr__`` of the user's runs.
@@ -264,24 +246,17 @@ def _count_rows(value: Any) -> int | None:
         return None
     if issubclass(cls, Sequence | MappingView):
         return len(value)
-    if hasattr(cls, "__getitem__"):
-        return _count_array_rows(value)
-    return None
+    if not hasattr(cls, "__getitem__"):
+        return None
 
-
-def _count_array_rows(value: Any) -> int | None:
-    """Return the number of rows of a value that has a shape, or can become a numpy array."""
-    cls = type(value)
+    # An array or a table has a shape, or can become a numpy array.
     if hasattr(cls, "shape") or "shape" in getattr(value, "__dict__", ()):
-        return _first_dimension(value.shape)
+        shape = value.shape
+        if isinstance(shape, tuple) and shape and type(shape[0]) is int:
+            return shape[0]
+        return None
     if hasattr(cls, "__array__") and hasattr(cls, "__len__"):
         return len(value)
-    return None
-
-
-def _first_dimension(shape: object) -> int | None:
-    if isinstance(shape, tuple) and shape and type(shape[0]) is int:
-        return shape[0]
     return None
 
 

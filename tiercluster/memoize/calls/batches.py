@@ -201,13 +201,10 @@ class _CallState:
 
         Slow batches cannot, because the claims might expire before those batches have ended.
         """
-        if self._are_early_claims_outdated() or not self.may_claim_ahead:
-            yield from self.early_claims.withdraw()
-
-    def _are_early_claims_outdated(self) -> bool:
-        """Return whether the keys that were claimed in advance are not those of the next batch."""
         unused = self.early_claims.unused
-        return bool(unused) and unused[0].key != self.missing_keys[self.started_item_count]
+        are_outdated = bool(unused) and unused[0].key != self.missing_keys[self.started_item_count]
+        if are_outdated or not self.may_claim_ahead:
+            yield from self.early_claims.withdraw()
 
     def keys_to_claim_early(self, batch_size: int) -> list[Key]:
         """Return the keys of the next few unclaimed batches, if it is time to claim them."""
@@ -289,22 +286,12 @@ def batch_caching(
     if function is not None and not is_function:
         raise TypeError(f"batched() takes its options by name, such as batch_size={function!r}")
 
-    _reject_unknown_options(options)
-    batching = _checked_batching(batch_size, progress, options)
-    other_options = {name: value for name, value in options.items() if name not in Batching._fields}
-    return Caching(batching=batching, **other_options)
-
-
-def _reject_unknown_options(options: Mapping[str, Any]) -> None:
     unknown = sorted(name for name in options if name not in _OPTION_NAMES)
     if unknown:
         raise TypeError(
             f"batched() has no option {unknown[0]!r}; valid options: {', '.join(_OPTION_NAMES)}"
         )
 
-
-def _checked_batching(batch_size: int, progress: bool, options: Mapping[str, Any]) -> Batching:
-    """Validate the options that say how a list of items is divided into batches."""
     if type(batch_size) is not int or not 1 <= batch_size <= MAX_BATCH_SIZE:
         raise ValueError(f"batch_size must be 1 to {MAX_BATCH_SIZE}, not {batch_size!r}")
     if progress and not find_spec("tqdm"):
@@ -317,7 +304,9 @@ def _checked_batching(batch_size: int, progress: bool, options: Mapping[str, Any
     if in_both:
         raise ValueError(f"{in_both[0]!r} cannot be listed in both split= and shared=")
 
-    return Batching(batch_size, progress, split, shared)
+    batching = Batching(batch_size, progress, split, shared)
+    other_options = {name: value for name, value in options.items() if name not in Batching._fields}
+    return Caching(batching=batching, **other_options)
 
 
 class BatchedCalls(CachedCalls):
@@ -637,7 +626,11 @@ class BatchedCalls(CachedCalls):
         try:
             return (yield from self._call_item_by_item(batch, mode))
         except Unsplittable as error:
-            self.caveats.add(_unsplittable_result_warning(error))
+            remedy = (
+                "Return one row for each item, in the order of the items. An item's row must "
+                "not depend on the other items"
+            )
+            self.caveats.add(Caveat(f"{error}, {_NOT_SPLIT}", remedy=remedy))
             yield from self._list_as_uncached("its result does not have one row for each item")
             has_run_on_all_items = error.item_count == len(batch.items)
             if has_run_on_all_items:
@@ -654,7 +647,14 @@ class BatchedCalls(CachedCalls):
         """
         ambiguous_names = self._parameters.find_ambiguous(batch)
         for name in ambiguous_names:
-            self.caveats.add(_ambiguous_argument_warning(name))
+            warning = Caveat(
+                f"got {{}}, which may have one row for each item, {_NOT_SPLIT}",
+                subject=f"the argument {name}",
+                remedy=f"If it does, pass split=[{name!r}] to batched(). If it applies to all "
+                f"items, pass shared=[{name!r}]",
+            )
+            self.caveats.add(warning)
+
         if ambiguous_names:
             reason = f"{ambiguous_names[0]} is in neither split= nor shared="
             yield from self._list_as_uncached(reason)
@@ -878,20 +878,15 @@ class BatchedCalls(CachedCalls):
             calls: A call for each item, with its key.
             called_at: The monotonic time at which the lookup began, for the statistics.
         """
-        if self._trust.kept_changes:
-            return (yield from self._read_own_or_kept_item_results(calls, called_at))
+        if not self._trust.kept_changes:
+            values = yield from self._read_values(calls)
+            cached = item_results.select_item_results(neighbours.select_usable(values))
+            if cached:
+                first_hit = next(call for call in calls if call.key in cached)
+                self._count_hits(first_hit, cached.keys(), monotonic() - called_at)
+            return cached
 
-        values = yield from self._read_values(calls)
-        cached = item_results.select_item_results(neighbours.select_usable(values))
-        if cached:
-            first_hit = next(call for call in calls if call.key in cached)
-            self._count_hits(first_hit, cached.keys(), monotonic() - called_at)
-        return cached
-
-    def _read_own_or_kept_item_results(
-        self, calls: list[Call], called_at: float
-    ) -> Procedure[dict[Key, ItemResult]]:
-        """Do the work of `_read_item_results`, reading own keys and kept keys together."""
+        # After a kept change, read the items' own keys and their kept keys together.
         candidates_by_item = yield from self._with_kept_keys(calls)
         all_candidates = [call for candidates in candidates_by_item for call in candidates]
         values = yield from self._read_values(all_candidates)
@@ -1030,8 +1025,11 @@ class BatchedCalls(CachedCalls):
             return (yield from self._look_up_again(batch, missed, mode))
 
         cached: dict[Key, ItemResult] = {}
-        if mode == switches.ON and not _have_same_keys(item_calls, missed.item_calls):
-            cached = yield from self._read_item_results(item_calls, called_at=monotonic())
+        if mode == switches.ON and item_calls is not missed.item_calls:
+            current_keys = [call.key for call in item_calls]
+            missed_keys = [call.key for call in missed.item_calls]
+            if current_keys != missed_keys:
+                cached = yield from self._read_item_results(item_calls, called_at=monotonic())
         return _Lookup(shared_call, item_calls, cached)
 
     def _compute_and_store(
@@ -1249,10 +1247,6 @@ class BatchedCalls(CachedCalls):
         return reason_not_to_store(self._computing.decorated, item_results.element_of(item_result))
 
 
-def _have_same_keys(calls: list[Call], others: list[Call]) -> bool:
-    return calls is others or [call.key for call in calls] == [call.key for call in others]
-
-
 def _are_equal(values: Sequence[object]) -> bool:
     return values.count(values[0]) == len(values)
 
@@ -1284,23 +1278,6 @@ def _add_records_to_sample(
 
 def _lacks_record(result: Storable | Outcome) -> TypeGuard[Storable]:
     return isinstance(result, Storable) and not result.has_record
-
-
-def _unsplittable_result_warning(error: Unsplittable) -> Caveat:
-    remedy = (
-        "Return one row for each item, in the order of the items. An item's row must "
-        "not depend on the other items"
-    )
-    return Caveat(f"{error}, {_NOT_SPLIT}", remedy=remedy)
-
-
-def _ambiguous_argument_warning(name: str) -> Caveat:
-    return Caveat(
-        f"got {{}}, which may have one row for each item, {_NOT_SPLIT}",
-        subject=f"the argument {name}",
-        remedy=f"If it does, pass split=[{name!r}] to batched(). If it applies to all items, pass "
-        f"shared=[{name!r}]",
-    )
 
 
 def _global_names(function: Any) -> set[str]:

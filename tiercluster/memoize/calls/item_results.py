@@ -93,25 +93,13 @@ def split(
     """
     library = library_of(result)
     type_name = f"{library}.{type(result).__name__}"
-    _check_splittable(result, type_name, item_count=len(items))
-    _check_one_row_per_item(result, function_name, item_count=len(items))
+    item_count = len(items)
 
-    if library == "pandas" and _index_identifies_items(result, items, split_arguments):
-        type_name += _WITH_LABELS  # so that `join` keeps the index instead of renumbering the rows
-    if library == "scipy":
-        result = result.tocsr()  # not all sparse formats can be sliced
-    return _take_item_results(result, type_name, item_count=len(items))
-
-
-def _check_splittable(result: Any, type_name: str, *, item_count: int) -> None:
-    """Raise `Unsplittable` unless a result is of a supported type, and clearly consists of rows."""
     if type_name not in _RESULT_TYPES or not _has_rows(result):
         raise Unsplittable(f"returns a {type(result).__name__} that cannot be split into rows")
     if _may_be_tuple_of_columns(result, item_count):
         raise Unsplittable("returns a tuple that may hold columns instead of rows")
 
-
-def _check_one_row_per_item(result: Any, function_name: str, *, item_count: int) -> None:
     row_count = count_rows(result)
     if item_count == 1 and row_count > 1:
         # A function that calls `squeeze` drops the axis of the items if a batch has only one. It
@@ -120,9 +108,12 @@ def _check_one_row_per_item(result: Any, function_name: str, *, item_count: int)
     if row_count != item_count:
         raise ValueError(f"{function_name} returned {row_count} results for {item_count} items")
 
+    if library == "pandas" and _index_identifies_items(result, items, split_arguments):
+        type_name += _WITH_LABELS  # so that `join` keeps the index instead of renumbering the rows
+    if library == "scipy":
+        result = result.tocsr()  # not all sparse formats can be sliced
 
-def _take_item_results(result: Any, type_name: str, *, item_count: int) -> list[ItemResult]:
-    """Return the item results. Small rows of a numeric array are packed, which is quicker."""
+    # Small rows of a numeric array are packed, which is quicker.
     if type_name == _ARRAY:
         packed_item_results = _pack_item_results(result)
         if packed_item_results is not None:
@@ -196,32 +187,30 @@ def _index_identifies_items(
     """
     if is_default_index(result.index):
         return False
-    if _are_labels_from_inputs(result.index.tolist(), items, split_arguments):
-        return True
-    if not _holds_integers(result.index):
-        return True  # Only integers can be mistaken for row numbers.
-    return _integer_index_identifies_items(result, items)
 
-
-def _are_labels_from_inputs(
-    labels: list[Any], items: Sequence[Any], split_arguments: Sequence[Any]
-) -> bool:
-    """Return whether a result's labels are the items themselves, or the index of an argument.
-
-    Raises:
-        Unsplittable: They are, but in a different order.
-    """
+    # The labels may be the items themselves, or the index of an argument.
+    labels = result.index.tolist()
     for input_labels in _labels_of_inputs(items, split_arguments):
         if labels == input_labels:
             return True
         is_reordered = len(labels) == len(input_labels) and set(labels) == set(input_labels)
         if is_reordered:
             raise Unsplittable("returns its rows in a different order than its items")
-    return False
 
+    holds_integers = result.index.dtype.kind in "iu"  # signed or unsigned
+    if not holds_integers:
+        return True  # Only integers can be mistaken for row numbers.
 
-def _holds_integers(index: Any) -> bool:
-    return index.dtype.kind in "iu"  # signed or unsigned
+    is_named = result.index.name is not None
+    counts_from_zero = result.index.tolist() == list(range(len(items)))
+    if counts_from_zero and not is_named:
+        return False
+    # A named index may count from zero by coincidence, if the items' own ids do so too.
+    if is_named and (not counts_from_zero or _are_numbered(items)):
+        return True
+
+    # An unnamed ``[3, 7]`` or a named ``[0, 1]`` could hold either ids or row numbers.
+    raise Unsplittable("returns a pandas index of numbers that may depend on the batch")
 
 
 def _labels_of_inputs(items: Sequence[Any], split_arguments: Sequence[Any]) -> Iterator[list[Any]]:
@@ -230,23 +219,6 @@ def _labels_of_inputs(items: Sequence[Any], split_arguments: Sequence[Any]) -> I
     for argument in split_arguments:
         if is_pandas(argument) and not is_default_index(argument.index):
             yield argument.index.tolist()
-
-
-def _integer_index_identifies_items(result: Any, items: Sequence[Any]) -> bool:
-    """Return True if a pandas index of integers holds ids, and False if it only numbers the rows.
-
-    Raises:
-        Unsplittable: It could be either, like an unnamed ``[3, 7]`` or a named ``[0, 1]``.
-    """
-    is_named = result.index.name is not None
-    counts_from_zero = result.index.tolist() == list(range(len(items)))
-
-    if counts_from_zero and not is_named:
-        return False
-    # A named index may count from zero by coincidence, if the items' own ids do so too.
-    if is_named and (not counts_from_zero or _are_numbered(items)):
-        return True
-    raise Unsplittable("returns a pandas index of numbers that may depend on the batch")
 
 
 def contain_batch_positions(item_results: Sequence[ItemResult], items: Sequence[Any]) -> bool:
@@ -419,26 +391,18 @@ def _join_packed(item_results: Sequence[ItemResult]) -> Any:
     have_same_header = all(map(bytes.startswith, packed_item_results, repeat(header)))
     if len(first_array) != 1 or not have_same_header:
         return None
-    return _copy_numbers_into_array(packed_item_results, first_array, header_bytes=len(header))
 
-
-def _copy_numbers_into_array(
-    packed_item_results: list[bytes], first_array: Any, header_bytes: int
-) -> Any:
-    """Build one array from packed item results, which are all laid out like the first.
-
-    Concatenated, the packed item results look like this:
-
-        | header | numbers of item 0 | header | numbers of item 1 | ...
-                 ^ offset
-                 |<--------- stride --------->|
-
-    An array with that offset and stride sees only the numbers, which can then be copied at once.
-    """
     numpy = import_module("numpy")
     row_shape = first_array.shape[1:]
     joined = numpy.empty((len(packed_item_results), *row_shape), first_array.dtype)
 
+    # Concatenated, the packed item results look like this:
+    #
+    #     | header | numbers of item 0 | header | numbers of item 1 | ...
+    #              ^ offset
+    #              |<--------- stride --------->|
+    #
+    # An array with that offset and stride sees only the numbers, which can then be copied at once.
     stride = len(packed_item_results[0])
     strides_within_row = first_array.strides[1:]
     for start in range(0, len(packed_item_results), _ITEM_RESULTS_PER_COPY):
@@ -447,7 +411,7 @@ def _copy_numbers_into_array(
             shape=(len(block), *row_shape),
             dtype=first_array.dtype,
             buffer=b"".join(block),
-            offset=header_bytes,
+            offset=len(header),
             strides=(stride, *strides_within_row),
         )
     return joined
@@ -472,21 +436,19 @@ def _join_arrays(parts: list[Any]) -> Any:
 
 def _join_masked_arrays(parts: list[Any]) -> Any:
     """Join masked arrays. NumPy's own function would reset the fill value and soften the mask."""
-    mask = _join_masks(parts)
+    ma = import_module("numpy.ma")
+    if all(part.mask is ma.nomask for part in parts):
+        mask = ma.nomask  # NumPy's shorthand for "no element is masked"
+    else:
+        mask = _join_arrays([ma.getmaskarray(part) for part in parts])
+
     first = parts[0]
-    return import_module("numpy.ma").MaskedArray(
+    return ma.MaskedArray(
         _join_arrays([part.data for part in parts]),
         mask,
         fill_value=first._fill_value,  # The public default may not fit the dtype.
         hard_mask=first.hardmask,
     )
-
-
-def _join_masks(masked_arrays: list[Any]) -> Any:
-    ma = import_module("numpy.ma")
-    if all(array.mask is ma.nomask for array in masked_arrays):
-        return ma.nomask  # NumPy's shorthand for "no element is masked"
-    return _join_arrays([ma.getmaskarray(array) for array in masked_arrays])
 
 
 def _join_and_renumber_pandas(parts: list[Any]) -> Any:
@@ -503,14 +465,11 @@ def _join_data_frames(frames: list[Any]) -> Any:
     distinct_dtypes = {tuple(frame.dtypes) for frame in frames}
     if len(distinct_dtypes) == 1:
         return pandas.concat(frames)
-    return _join_column_by_column(frames)
 
-
-def _join_column_by_column(frames: list[Any]) -> Any:
-    """Concatenate one-row DataFrames so that the dtype of each column is inferred separately."""
+    # Join column by column, so that the dtype of each is inferred separately.
     column_names = frames[0].columns
     frames_without_columns = [frame.iloc[:, :0] for frame in frames]
-    joined = import_module("pandas").concat(frames_without_columns)
+    joined = pandas.concat(frames_without_columns)
     for position, name in enumerate(column_names):
         column = _join_series([frame.iloc[:, position] for frame in frames])
         joined.insert(position, name, column.array, allow_duplicates=True)
