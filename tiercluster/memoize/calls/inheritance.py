@@ -16,7 +16,7 @@ Files and variables take another way (`watching`). See docs/design/calls.md#inhe
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from math import inf
@@ -158,14 +158,11 @@ class Inheritance:
                 _current.reset(context_token)
 
             if outer is not None:
-                self._pass_on_to(outer)
-
-    def _pass_on_to(self, outer: Inheritance) -> None:
-        """Keep the calling function's result from outliving ours, or the results that we used."""
-        outer.add_tokens(self._source, self._tokens.items(), is_complete=self.is_complete)
-        inherited_ttl_s = self._expires_at - monotonic()
-        outer.add_expiry(self._source, inherited_ttl_s)
-        outer.add_expiry(self._source, self._source.ttl_s)
+                # The caller's result must not outlive ours, or the results that we used.
+                outer.add_tokens(self._source, self._tokens.items(), is_complete=self.is_complete)
+                inherited_ttl_s = self._expires_at - monotonic()
+                outer.add_expiry(self._source, inherited_ttl_s)
+                outer.add_expiry(self._source, self._source.ttl_s)
 
     def read_tokens(
         self, source: Source, tags: Iterable[Sequence[Key]], calls: Sequence[Key] | None
@@ -194,23 +191,16 @@ class Inheritance:
         if not self._can_inherit_from(source):
             return
 
-        unread_ids = self._find_unread_tags(source, tags, calls)
-        if unread_ids and not self._has_too_many_tags():
-            yield from self._read_and_add_tokens(source, unread_ids)
-
-    def _find_unread_tags(
-        self, source: Source, tags: Iterable[Sequence[Key]], calls: Sequence[Key] | None
-    ) -> list[bytes]:
-        """Return the ids of those tags of some inner calls that the run has not inherited yet."""
         # Besides the user's tags, there are automatic ones, which ``price.invalidate()`` changes.
         needed_ids = [tag_id for tags_of_call in tags for tag_id in tag_ids(tags_of_call)]
         if source.call_tags is not None:
             needed_ids += self._choose_call_tags(source.call_tags, calls)
-        return [tag_id for tag_id in dict.fromkeys(needed_ids) if not self._has_token(tag_id)]
+        unread_ids = [tag_id for tag_id in dict.fromkeys(needed_ids) if not self._has_token(tag_id)]
+        if not unread_ids or self._has_too_many_tags():
+            return
 
-    def _read_and_add_tokens(self, source: Source, ids: list[bytes]) -> Procedure[None]:
         # Limit the size of the request. A result with even more tags could not be stored anyway.
-        ids_to_read = ids[: 2 * MAX_TAGS]
+        ids_to_read = unread_ids[: 2 * MAX_TAGS]
         tokens = yield from self._read_current_tokens(ids_to_read)  # None if that fails
         self.add_tokens(source, tokens or (), is_complete=tokens is not None)
 
@@ -315,33 +305,24 @@ class Inheritance:
         The result must not be stored if those tags do not fit beside its own, or if a result that
         the run used has expired already. In both cases, the reason is added to `hidden_inputs`.
         """
+        # Make room for the tags, unless a failed read keeps the result from being stored anyway.
         room = MAX_TAGS - own_tag_count
-        if len(self._tokens) > room:
-            yield from self._make_room(room)
+        if len(self._tokens) > room and self.is_complete:
+            # Each inner call has added an automatic tag. Merge those into one tag for each
+            # function, unless even that cannot be enough.
+            if not self._has_too_many_tags():
+                yield from self._merge_call_tokens()
+
+            if len(self._tokens) > room and self.is_complete:  # Merging reads tokens, and may fail.
+                self._report_too_many_tags()
 
         # With ``stale=``, our result may be served for that long after an inner result expires.
         if self._expires_at + self._source.stale_s <= monotonic():
-            self._report_expired_result()
+            function = self._first_function_to_expire
+            reason = f"a result of {function} has expired during its run"
+            remedy = "If that happens often, lengthen the ttl= of that function"
+            self.add_hidden_input(HiddenInput(reason, remedy, f"expiry:{function}"))
         return tuple(self._tokens.items())[:room]
-
-    def _report_expired_result(self) -> None:
-        function = self._first_function_to_expire
-        reason = f"a result of {function} has expired during its run"
-        remedy = "If that happens often, lengthen the ttl= of that function"
-        self.add_hidden_input(HiddenInput(reason, remedy, f"expiry:{function}"))
-
-    def _make_room(self, room: int) -> Procedure[None]:
-        """Try to reduce the inherited tags to this number, and report if that is impossible."""
-        if not self.is_complete:  # A read has failed, so the result will not be stored anyway.
-            return
-
-        # Each inner call has added an automatic tag. Merge those into one tag for each function,
-        # unless even that cannot be enough.
-        if not self._has_too_many_tags():
-            yield from self._merge_call_tokens()
-
-        if len(self._tokens) > room and self.is_complete:  # Merging reads tokens, and may fail.
-            self._report_too_many_tags()
 
     def limit_ttl(self, ttl_s: float | None) -> float | None:
         """Return the TTL with which to store the result now, given the function's own."""
@@ -366,50 +347,33 @@ class Inheritance:
         For example, the tags for ``price("a")`` and ``price("b")`` are replaced by the tag for any
         call of ``price``. A tag's token is a random value that changes when it is invalidated.
         """
-        old_tokens = self._tokens_of_automatic_tags()  # The user's own tags cannot be merged.
-        new_tokens = yield from self._read_current_tokens(_any_call_tag_ids(old_tokens))
+        # The user's own tags cannot be merged.
+        old_tokens = {
+            tag_id: token for tag_id, token in self._tokens.items() if CallTags.containing(tag_id)
+        }
+        tags_of_functions = filter(None, map(CallTags.containing, old_tokens))
+        any_call_ids = list({function_tags.any for function_tags in tags_of_functions})
+        new_tokens = yield from self._read_current_tokens(any_call_ids)
         if new_tokens is None:
             self.is_complete = False  # this keeps the result from being stored
             return
 
         # The new tokens show only later invalidations, so rule out any earlier invalidation.
-        yield from self._require_current(old_tokens)
-
-        self._replace_tokens(old_tokens.keys(), new_tokens)
-        if self.is_complete:
-            self._replace_tokens_in_helpers(old_tokens.keys(), new_tokens)
-
-    def _tokens_of_automatic_tags(self) -> dict[bytes, bytes]:
-        return {
-            tag_id: token for tag_id, token in self._tokens.items() if CallTags.containing(tag_id)
-        }
-
-    def _require_current(self, tokens: dict[bytes, bytes]) -> Procedure[None]:
-        """Let the result be stored only if the cluster confirms that these tokens are current."""
         self.is_complete = False
         with suppress(TierclusterError):
-            self.is_complete = yield from self._source.api.tags.are_current(tokens)
+            self.is_complete = yield from self._source.api.tags.are_current(old_tokens)
 
-    def _replace_tokens(self, old_ids: Collection[bytes], new_tokens: Tokens) -> None:
-        for tag_id in old_ids:
+        for tag_id in old_tokens:
             del self._tokens[tag_id]
         self._tokens.update(new_tokens)
 
-    def _replace_tokens_in_helpers(self, old_ids: Collection[bytes], new_tokens: Tokens) -> None:
-        """Merge the tags that helpers under `functools.cache` remember for later runs.
-
-        Otherwise each of those runs would have to merge them again.
-        """
-        for inherited in self._inherited_via_helpers:
-            kept_ids = inherited.tokens.keys() - old_ids
-            kept_tokens = {tag_id: inherited.tokens[tag_id] for tag_id in kept_ids}
-            inherited.tokens = dict(new_tokens) | kept_tokens
-
-
-def _any_call_tag_ids(call_tag_ids: Iterable[bytes]) -> list[bytes]:
-    """Given the tags for single calls, return the tag for any call of each of their functions."""
-    tags_of_functions = filter(None, map(CallTags.containing, call_tag_ids))
-    return list({function_tags.any for function_tags in tags_of_functions})
+        # Also merge the tags that helpers under `functools.cache` remember for later runs.
+        # Otherwise each of those runs would have to merge them again.
+        if self.is_complete:
+            for inherited in self._inherited_via_helpers:
+                kept_ids = inherited.tokens.keys() - old_tokens.keys()
+                kept_tokens = {tag_id: inherited.tokens[tag_id] for tag_id in kept_ids}
+                inherited.tokens = dict(new_tokens) | kept_tokens
 
 
 def current_inheritance() -> Inheritance | None:
