@@ -185,7 +185,11 @@ class Explainer:
         for encoded_key, entry in entries.items():
             is_usable = yield from self._is_usable(call, encoded_key, entry)
             if is_usable:
-                self._let_real_calls_find(call, encoded_key)
+                # A real call normally reads only its first variant. Make sure that it finds this.
+                is_first_variant = encoded_key == self._api.space.encode_key(call.key)
+                if not is_first_variant:
+                    self._keys.scheme.searches_all_variants = True
+
                 is_from_network = _keeps_network_answer(entry.metadata)
                 trace = entry.metadata.trace
                 kept_across = self._name_kept_changes(call, trace)
@@ -212,15 +216,6 @@ class Explainer:
             if (change.upgrades and is_before_upgrades)
             or (call.kept_key and change.old != change.new)
         ]
-
-    def _let_real_calls_find(self, call: Call, encoded_key: bytes) -> None:
-        """Make sure that a real call reads the key under which `explain` has found its result.
-
-        A call can have several results (variants), but normally reads only the first.
-        """
-        is_first_variant = encoded_key == self._api.space.encode_key(call.key)
-        if not is_first_variant:
-            self._keys.scheme.searches_all_variants = True
 
     def explain_hits(self, hits: Sequence[Hit], detail: str) -> Explanation:
         """Explain a call that would hit, and say if its result is kept, or is a server's answer."""
@@ -251,20 +246,16 @@ class Explainer:
         if (yield from self._trust.find_expired({encoded_key: entry.metadata.trace})):
             return False
 
-        return (yield from self._can_be_loaded(encoded_key, entry))
-
-    def _can_be_loaded(self, encoded_key: bytes, entry: Envelope) -> Procedure[bool]:
-        """Return whether this process can decode a stored result.
-
-        Only a pickle is likely to fail, for example because one of its classes is missing here. The
-        only way to find out is to download and decode the result.
-        """
+        # Only a pickle is likely to fail to load, for example because one of its classes is missing
+        # here. The only way to find out is to download and decode the result.
         serializer_uses_pickle = isinstance(self._api.values, ResultCodec)
         if not serializer_uses_pickle:
             return True
 
         try:
-            if _is_large_and_not_pickled(entry):  # not worth a long download
+            # A large result is worth its long download only if it is a pickle, which is signed.
+            is_large = entry.flags == MANIFEST
+            if is_large and read_manifest(entry.data).flags != SIGNED:
                 return True
             loaded = yield from self._api.lookup(encoded_key)
         except SerializationError:
@@ -283,53 +274,25 @@ class Explainer:
         changed: list[str] = yield FileWork(check)
         return changed
 
-    def _find_fewest_changed_inputs(
-        self, call: Call, entries: Iterable[Envelope]
-    ) -> Procedure[list[str]]:
-        """Return `_find_changed_inputs` for the stored result that is closest to being usable."""
-        candidates = []
-        for entry in entries:
-            candidates.append((yield from self._find_changed_inputs(call, entry)))
-        return min(candidates, key=len, default=[])
-
     # --- misses -----------------------------------------------------------------------------------
 
     def explain_miss(self, call: Call) -> Procedure[Explanation]:
         """Explain why a call has no usable result, using the most direct evidence there is."""
         entries = yield from self._read_stored_results(call)
 
-        explanation = self._explain_own_failure(call, entries.keys())
-        if explanation is not None:
-            return explanation
-
-        explanation = yield from self._explain_outdated_result(call, entries)
-        if explanation is not None:
-            return explanation
-
-        from_records = yield from self._explain_from_records(call)
-        has_direct_evidence = bool(entries) or from_records.reason in ("invalidated", "expired")
-        if has_direct_evidence:
-            return from_records
-
-        # We have merely found nothing. If a node is down, that is the more likely cause.
-        return (yield from self._prefer_outage(from_records))
-
-    def _explain_own_failure(self, call: Call, encoded_keys: Iterable[bytes]) -> Explanation | None:
-        """Explain a miss if this process has itself failed to load or to store the result."""
-        load_failure = self._take_load_failure(encoded_keys)
+        # This process may itself have failed to load or to store the result.
+        load_failure = self._take_load_failure(entries.keys())
         if load_failure:
             return self.explanation("unreadable", load_failure)
-
         not_stored_reason = self._not_stored_reasons.get(self._first_variant_key(call))
         if not_stored_reason:
             return self.explanation("not stored", not_stored_reason)
-        return None
 
-    def _explain_outdated_result(
-        self, call: Call, entries: Mapping[bytes, Envelope]
-    ) -> Procedure[Explanation | None]:
-        """Explain a miss if a stored result is too old, or used a file or variable that changed."""
-        changed = yield from self._find_fewest_changed_inputs(call, entries.values())
+        # A file or variable may have changed. Report on the result that is closest to being usable.
+        changes_per_result = []
+        for entry in entries.values():
+            changes_per_result.append((yield from self._find_changed_inputs(call, entry)))
+        changed: list[str] = min(changes_per_result, key=len, default=[])
         if changed:
             return self._explain_change(changed)
 
@@ -337,7 +300,19 @@ class Explainer:
         traces = {encoded_key: entry.metadata.trace for encoded_key, entry in entries.items()}
         if (yield from self._trust.find_expired(traces)):
             return self.explanation("expired", "it is older than the function's present ttl")
-        return None
+
+        from_records = yield from self._explain_from_records(call)
+        has_direct_evidence = bool(entries) or from_records.reason in ("invalidated", "expired")
+        if has_direct_evidence:
+            return from_records
+
+        # We have merely found nothing. If a node is down, that is the more likely cause.
+        failed_components = yield from self._api.store.components_hiding_entries()
+        if not failed_components:
+            return from_records
+        verb = "is" if len(failed_components) == 1 else "are"
+        detail = f"{listed(failed_components)} {verb} out of service, and may have the result"
+        return self.explanation("unavailable", detail, from_records.changed)
 
     def _explain_change(self, changed: list[str]) -> Explanation:
         """Build the explanation that the inputs with these names have changed."""
@@ -354,36 +329,23 @@ class Explainer:
         if not global_symbols:
             return []
 
-        # Each earlier version of the code stands for one run of the program.
-        earlier_versions = yield from self._find_versions_without_hits(call)
-        if not earlier_versions:
-            return []
-
-        earlier_hashes = yield from self._read_hashes_of_versions(earlier_versions)
-        hashes_by_run = [current_hashes, *earlier_hashes]
-        return [symbol for symbol in global_symbols if _differs_in_each_run(symbol, hashes_by_run)]
-
-    def _read_hashes_of_versions(self, versions: list[str]) -> Procedure[list[dict[str, bytes]]]:
-        """Return for each code version the hashes of its functions and globals, by name."""
-        hashes_by_version = []
-        for version in versions:
-            hashes = yield from self.catalog.read_symbols(version)
-            hashes_by_version.append(dict(hashes or ()))
-        return hashes_by_version
-
-    def _find_versions_without_hits(self, call: Call) -> Procedure[list[str]]:
-        """Return the earlier code versions that have run this call, if the function has never hit.
-
-        The list is empty unless there are exactly `FUTILE_RUNS`, so that only one run warns.
-        """
+        # Each earlier version of the code stands for one run of the program. Require exactly
+        # `FUTILE_RUNS` of them, so that only one run warns.
         related = yield from self.catalog.read_related_records(call.key, MAX_COMPARED)
         newest_first = _sort_for_comparison(related.records, python_release_of(call.version))
-        versions = list(dict.fromkeys(record.version for record in newest_first))
-        if len(versions) != FUTILE_RUNS or call.version in versions:
+        earlier_versions = list(dict.fromkeys(record.version for record in newest_first))
+        if len(earlier_versions) != FUTILE_RUNS or call.version in earlier_versions:
             return []
 
         counters = yield from self.catalog.read_hit_counters()
-        return [] if counters.hits else versions
+        if counters.hits:
+            return []
+
+        hashes_by_run = [current_hashes]
+        for version in earlier_versions:
+            hashes = yield from self.catalog.read_symbols(version)
+            hashes_by_run.append(dict(hashes or ()))
+        return [symbol for symbol in global_symbols if _differs_in_each_run(symbol, hashes_by_run)]
 
     def _take_load_failure(self, encoded_keys: Iterable[bytes]) -> str | None:
         """Return why this process has just failed to load one of these results, if it has."""
@@ -395,45 +357,28 @@ class Explainer:
                     return failure
         return None
 
-    def _prefer_outage(self, explanation: Explanation) -> Procedure[Explanation]:
-        """Replace an explanation with "unavailable" if a part of the cache is out of service."""
-        failed_components = yield from self._api.store.components_hiding_entries()
-        if not failed_components:
-            return explanation
-        verb = "is" if len(failed_components) == 1 else "are"
-        detail = f"{listed(failed_components)} {verb} out of service, and may have the result"
-        return self.explanation("unavailable", detail, explanation.changed)
-
     def _explain_from_records(self, call: Call) -> Procedure[Explanation]:
         """Explain a miss from the records of earlier results for the same arguments."""
         related = yield from self.catalog.read_related_records(call.key, MAX_COMPARED)
 
-        if not related.records and self._may_lack_records(call):
+        # Most results of a batched function have no record, unless it has ``key=``.
+        has_custom_key = call.version == NO_VERSION
+        if not related.records and self._is_batched and not has_custom_key:
             explanation = yield from self._explain_from_stored_item_results(call)
             if explanation is not None:
                 return explanation
 
         if related.is_invalidated:
             return self.explanation("invalidated")
-        if related.records:
-            return (yield from self._explain_from_earlier_results(call, related.records))
-        return (yield from self._explain_new_arguments(call))
+        if not related.records:
+            return (yield from self._explain_new_arguments(call))
 
-    def _may_lack_records(self, call: Call) -> bool:
-        """Return whether most results have no record, as in a batched function without ``key=``."""
-        has_custom_key = call.version == NO_VERSION
-        return self._is_batched and not has_custom_key
-
-    def _explain_from_earlier_results(
-        self, call: Call, records: Sequence[Record]
-    ) -> Procedure[Explanation]:
-        """Explain a miss of a call whose arguments have had a result before."""
-        for record in records:
+        for record in related.records:
             if record.key == encode_key(call.key):
                 return (yield from self._explain_vanished_result(record))
 
         # All the records have other keys, so the code or another input must have changed.
-        changed = yield from self._compare_with_most_similar(call, records)
+        changed = yield from self._compare_with_most_similar(call, related.records)
         return self._explain_change(changed or ["its inputs"])
 
     def _explain_from_stored_item_results(self, call: Call) -> Procedure[Explanation | None]:
@@ -450,23 +395,16 @@ class Explainer:
         current_key = self._api.space.encode_key(call.key)
         outdated_keys = []
         for result in results:
-            if not _have_same_code_and_inputs(result.encoded_key, current_key):
+            if without_variant(result.encoded_key) != without_variant(current_key):
                 outdated_keys.append(result.encoded_key)
             elif result.is_invalidated:
                 return self.explanation("invalidated", _BY_TAG)
 
         if not outdated_keys:
             return None
-        return (yield from self._explain_outdated_item_results(call, outdated_keys))
 
-    def _explain_outdated_item_results(
-        self, call: Call, outdated_keys: Sequence[bytes]
-    ) -> Procedure[Explanation]:
-        """Name what has changed since an item's results were stored under these other keys.
-
-        Those results have no records. So this uses the records of other items that were computed
-        with the same old code and inputs.
-        """
+        # To name what has changed, use the records of other items that were computed with the same
+        # old code and inputs.
         compared_keys = outdated_keys[:MAX_COMPARED_VERSIONS]
         records = yield from self.catalog.read_records_with_same_inputs(compared_keys)
         changed = yield from self._compare_with_most_similar(call, records)
@@ -477,9 +415,15 @@ class Explainer:
 
     def _explain_vanished_result(self, record: Record) -> Procedure[Explanation]:
         """Explain why a result that has a record is no longer stored."""
-        has_valid_tags = yield from self._are_tags_valid(record)
-        if not has_valid_tags:
-            return self.explanation("invalidated", _describe_invalidation(record))
+        # `filter_valid` checks the tags of many values at once, by position. Here there is one.
+        tokens_by_position = {0: record.tokens}
+        valid = yield from self._api.tags.filter_valid(tokens_by_position, self._api.new_deadline())
+        if not valid:
+            detail = _BY_TAG
+            tokens = unseal(record.tokens).metadata.tokens
+            if any(CallTags.containing(tag_id) for tag_id, _ in tokens):
+                detail = "together with a cached result that it has used, or by a tag"
+            return self.explanation("invalidated", detail)
 
         if record.ttl_s is not None and record.age_s >= record.ttl_s:
             expired_for_s = record.age_s - record.ttl_s
@@ -487,13 +431,6 @@ class Explainer:
 
         detail = f"computed {short_time(record.age_s)} ago, then evicted, deleted or lost"
         return self.explanation("no longer stored", detail)
-
-    def _are_tags_valid(self, record: Record) -> Procedure[bool]:
-        """Return False if one of a result's tags has been invalidated since it was stored."""
-        # `filter_valid` checks many values at once, by position. Here there is only one.
-        tokens_by_position = {0: record.tokens}
-        valid = yield from self._api.tags.filter_valid(tokens_by_position, self._api.new_deadline())
-        return bool(valid)
 
     def _explain_new_arguments(self, call: Call) -> Procedure[Explanation]:
         """Explain a call that was never computed, and say how the most similar call differs."""
@@ -505,10 +442,7 @@ class Explainer:
                 return (yield from self._explain_first_call())
 
         changed = yield from self._compare_with_most_similar(call, list(self._recent_records))
-        return self._explain_never_computed(changed)
 
-    def _explain_never_computed(self, changed: list[str]) -> Explanation:
-        """Build the explanation for new arguments, given how the most similar call differs."""
         details = []
         if any(record.is_sample for record in self._recent_records):
             details.append(
@@ -578,17 +512,11 @@ class Explainer:
             if python_change is not None:  # All hashes of code then differ, so do not compare them.
                 changes_by_version[record.version] = [python_change]
             elif len(changes_by_version) <= MAX_COMPARED_VERSIONS:
-                changes = yield from self._compare_code_with(record.version, current_hashes)
-                changes_by_version[record.version] = changes
+                old_hashes = yield from self.catalog.read_symbols(record.version)
+                changed = _changed_labels(old_hashes, current_hashes) if old_hashes else []
+                # The versions differ, so something has changed even if the details are gone.
+                changes_by_version[record.version] = changed or ["its code or globals"]
         return changes_by_version
-
-    def _compare_code_with(self, old_version: str, current_hashes: Digests) -> Procedure[list[str]]:
-        """Name the functions and globals whose hashes were different in an older code version."""
-        old_hashes = yield from self.catalog.read_symbols(old_version)
-        changed = _changed_labels(old_hashes, current_hashes) if old_hashes else []
-
-        # The versions differ, so something has changed even if the details are no longer stored.
-        return changed or ["its code or globals"]
 
 
 def list_inputs(call: Call, packed_trace: bytes) -> tuple[str, ...]:
@@ -617,11 +545,6 @@ def _sort_for_comparison(records: Iterable[Record], python: str | None) -> list[
     return sorted(records, key=preference, reverse=True)
 
 
-def _have_same_code_and_inputs(encoded_key: bytes, other_key: bytes) -> bool:
-    """Return whether two keys differ at most in their last digit, which numbers the variants."""
-    return without_variant(encoded_key) == without_variant(other_key)
-
-
 def _differs_in_each_run(symbol: Symbol, hashes_by_run: Sequence[Mapping[str, bytes]]) -> bool:
     distinct_hashes = {hashes[symbol] for hashes in hashes_by_run if symbol in hashes}
     return len(distinct_hashes) == len(hashes_by_run)
@@ -635,22 +558,10 @@ def _describe_python_change(old_version: str, python: str | None) -> str | None:
     return f"the version of Python (from {old_python} to {python})"
 
 
-def _describe_invalidation(record: Record) -> str:
-    """Say what can have made one of a result's tokens invalid."""
-    if any(CallTags.containing(tag_id) for tag_id, _ in unseal(record.tokens).metadata.tokens):
-        return "together with a cached result that it has used, or by a tag"
-    return _BY_TAG
-
-
 def _keeps_network_answer(metadata: Metadata) -> bool:
     """Return whether a result has used the network, and was stored without a TTL."""
     trace = unpack_trace(metadata.trace) if metadata.trace else None
     return trace is not None and trace.used_network and trace.ttl_s is None
-
-
-def _is_large_and_not_pickled(entry: Envelope) -> bool:
-    is_large = entry.flags == MANIFEST
-    return is_large and read_manifest(entry.data).flags != SIGNED  # pickles are always signed
 
 
 def _changed_call_inputs(record: Record, inputs: Digests, python: str | None) -> list[str]:
