@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from enum import Enum
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from tiercluster.common.clock import monotonic
 from tiercluster.common.recent import Recent
@@ -16,7 +16,7 @@ from tiercluster.common.stopwatch import Stopwatch
 from tiercluster.common.threads import fork_lock
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize import switches
-from tiercluster.memoize.catalog.catalog import BypassLimits, Catalog
+from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.catalog.records import Record
 from tiercluster.memoize.catalog.reports import format_duration
 from tiercluster.memoize.caveats import Caveat
@@ -58,20 +58,6 @@ class KeepReason(Enum):
         "call"
     )
     CACHED_CALLER = "the cached function that calls it needs to know its inputs"
-
-
-class _Tally(NamedTuple):
-    """What the times for hashing a function's inputs add up to, after one more call.
-
-    Attributes:
-        is_slow_again: Whether hashing was slow in both this call and the previous one.
-        slow_calls: Consecutive slow calls, once there are enough to judge; until then, empty.
-        is_warning_due: Whether the calls that were only a little slow have just reached the limit.
-    """
-
-    is_slow_again: bool
-    slow_calls: list[CallTimes]
-    is_warning_due: bool
 
 
 def payoff_for(function: object, options: tuple[object, ...]) -> Payoff:
@@ -141,13 +127,10 @@ class PayoffMonitor:
         yield from self._keep_caching_if_run_waited(run_time)
 
         if was_costly:
-            yield from self._share_threshold()
+            # Store how much time caching must waste before it stops, for later processes to obey.
+            store_threshold = self._catalog.set_bypass_threshold(self._payoff.threshold_s)
+            yield from self._api.circuit_breaker.guard(store_threshold)
         return value
-
-    def _share_threshold(self) -> Procedure[None]:
-        """Store how much time caching must waste before it stops, for later processes to obey."""
-        store_threshold = self._catalog.set_bypass_threshold(self._payoff.threshold_s)
-        yield from self._api.circuit_breaker.guard(store_threshold)
 
     def _keep_caching_if_run_waited(self, run: RunTime) -> Procedure[None]:
         """Keep a function cached in all processes once it has waited, perhaps for a paid API."""
@@ -173,24 +156,33 @@ class PayoffMonitor:
         if switches.is_strict():  # in strict mode, the machine's speed must not matter
             return
 
-        times = _times_of(call, started_at, key, item_count)
-        tally = self._add_to_totals(times)
-        if tally.is_slow_again and times.run is not None:  # Only a miss has a run.
-            yield from self._keep_caching_if_run_waited(times.run)
+        run = None
+        if call.run_times is not None:  # Only a miss has a run.
+            elapsed_s, busy_s = call.run_times
+            run = _run_time(elapsed_s, busy_s)
+        times = CallTimes(
+            check_s=call.check_s,
+            started_at=started_at,
+            ended_at=call.checked_at,
+            run=run,
+            key=key,
+            item_count=item_count,
+        )
 
-        if tally.slow_calls:
-            yield from self._run_best_effort(self._stop_caching_if_slower(call, tally.slow_calls))
-        elif tally.is_warning_due:
-            yield from self._run_best_effort(self._warn_if_check_exceeds_runs(call, item_count))
-
-    def _add_to_totals(self, times: CallTimes) -> _Tally:
-        """Record a call's time for hashing, and return what all the calls so far add up to."""
+        # Add this call's time for hashing to that of the earlier calls.
         payoff = self._payoff
         with fork_lock():
             is_slow_again = payoff.was_last_check_slow and times.check_s > SLOW_CHECK_S
             slow_calls = payoff.collect_slow_calls(times)
             is_warning_due = payoff.add_moderate_check(times.check_s)
-        return _Tally(is_slow_again, slow_calls, is_warning_due)
+
+        if is_slow_again and run is not None:
+            yield from self._keep_caching_if_run_waited(run)
+
+        if slow_calls:
+            yield from self._run_best_effort(self._stop_caching_if_slower(call, slow_calls))
+        elif is_warning_due:
+            yield from self._run_best_effort(self._warn_if_check_exceeds_runs(call, item_count))
 
     def _run_best_effort(self, procedure: Procedure[None]) -> Procedure[None]:
         with suppress(TierclusterError):
@@ -204,52 +196,34 @@ class PayoffMonitor:
         This is called after several calls in a row were slow to hash their inputs. If the function
         has to stay cached, for example because it has a TTL, the user gets a warning instead.
         """
-        run_times = yield from self._read_run_times(slow_calls)
-        if run_times is None:
-            return
+        # A miss has measured its run time. For a hit, that time is in the result's record.
+        run_times = []
+        for times in slow_calls:
+            if times.run is not None:
+                run_times.append(times.run)
+                continue
+            record = yield from self._catalog.read_record(times.key)
+            if record is None:
+                return
+            run_times.append(_recorded_run_time(record, times.item_count))
 
+        payoff = self._payoff
         shortest_hashing_s = min(times.check_s for times in slow_calls)
         with fork_lock():
-            self._payoff.compare_with_run_times(shortest_hashing_s, run_times)
+            payoff.compare_with_run_times(shortest_hashing_s, run_times)
 
-        if self._is_losing_time_needlessly():
+        if payoff.state is State.LOSING_TIME and self._reason_to_keep_caching() is None:
             yield from self._stop_caching_unless_costly(call)
-        self._warn_if_kept_at_a_cost(call)
 
-    def _is_losing_time_needlessly(self) -> bool:
-        """Return whether caching slows the function down, and nothing else calls for caching it."""
-        is_losing_time = self._payoff.state is State.LOSING_TIME
-        return is_losing_time and self._reason_to_keep_caching() is None
-
-    def _warn_if_kept_at_a_cost(self, call: Call) -> None:
-        """Tell the user what it costs that a function with slow inputs has to stay cached."""
+        # If the function has to stay cached, tell the user what that costs.
         keep_reason = self._reason_to_keep_caching()
         if keep_reason is None:
             return
-
-        payoff = self._payoff
         is_slower_cached = payoff.state is State.LOSING_TIME and payoff.run_s < payoff.check_s
         if is_slower_cached:
             self._warn(_SLOWER_WARNING, call, self.describe_times(), keep_reason=keep_reason)
         elif keep_reason is KeepReason.ASYNC:  # hashing the inputs blocks the event loop
             self._warn(_BLOCKING_WARNING, call, self.describe_times())
-
-    def _read_run_times(self, calls: Sequence[CallTimes]) -> Procedure[list[RunTime] | None]:
-        """Return the function's run time for each of these calls; None if any is unknown."""
-        run_times = []
-        for times in calls:
-            run_time = yield from self._read_run_time(times)
-            if run_time is None:
-                return None
-            run_times.append(run_time)
-        return run_times
-
-    def _read_run_time(self, times: CallTimes) -> Procedure[RunTime | None]:
-        """Return the measured run time of a miss, or the one stored with the result of a hit."""
-        if times.run is not None:
-            return times.run
-        record = yield from self._catalog.read_record(times.key)
-        return None if record is None else _recorded_run_time(record, times.item_count)
 
     def _stop_caching_unless_costly(self, call: Call) -> Procedure[None]:
         """Stop caching a function whose inputs are slow to hash, unless it was costly elsewhere.
@@ -261,21 +235,15 @@ class PayoffMonitor:
         recorded_runs = yield from self._read_recorded_runs(call)
 
         with fork_lock():
-            self._learn_from_other_processes(shared_limits, recorded_runs)
+            # The slower those runs were, the more time hashing must waste before caching stops.
+            self._payoff.is_bypass_forbidden |= shared_limits.is_forbidden
+            self._payoff.record_runs(recorded_runs)
+            self._payoff.raise_threshold(shared_limits.threshold_s)
             self._payoff.bypass_if_losing()
 
         if self.should_bypass():
             self._warn(_BYPASS_WARNING, call, self.describe_times())
             yield from self._catalog.record_uncached_call(self.describe_times())
-
-    def _learn_from_other_processes(self, limits: BypassLimits, runs: Sequence[RunTime]) -> None:
-        """Become as reluctant to stop caching as the runs in other processes call for.
-
-        The slower those runs were, the more time must be wasted on hashing before caching stops.
-        """
-        self._payoff.is_bypass_forbidden |= limits.is_forbidden
-        self._payoff.record_runs(runs)
-        self._payoff.raise_threshold(limits.threshold_s)
 
     def _warn_if_check_exceeds_runs(self, call: Call, item_count: int) -> Procedure[None]:
         """Warn if checking this call's inputs took longer than the function's average run."""
@@ -319,38 +287,15 @@ class PayoffMonitor:
         assert isinstance(scheme, DefaultKeys)  # with ``key=``, no inputs are hashed
         slowest = scheme.slowest_input(call)
 
-        remedy = _remedy_for_slow_input(slowest, keep_reason)
+        remedy = _REMEDY_FOR_CODE_OR_FILES if slowest in (CODE, FILES) else _REMEDY_FOR_VALUE
+        if keep_reason is not None:
+            remedy = f"{remedy}. It stays cached because {keep_reason.value}"
         caveats.add(Caveat(template, f"{times}. Slowest to check: {slowest}", remedy))
-
-
-def _remedy_for_slow_input(input_name: str, keep_reason: KeepReason | None) -> str:
-    """Tell the user how to speed up the hashing of an input, and why caching goes on anyway."""
-    remedy = _REMEDY_FOR_CODE_OR_FILES if input_name in (CODE, FILES) else _REMEDY_FOR_VALUE
-    if keep_reason is None:
-        return remedy
-    return f"{remedy}. It stays cached because {keep_reason.value}"
 
 
 def _describe_times(check_s: float, run_s: float) -> str:
     run = format_duration(run_s) if round(run_s, 3) else "under 1 ms"
     return f"checking its inputs takes {format_duration(check_s)}, and running it takes {run}"
-
-
-def _times_of(call: Call, started_at: float, key: Key, item_count: int) -> CallTimes:
-    """Collect how long a call took to check (hash) its inputs, and to run if it was a miss."""
-    run = None
-    if call.run_times is not None:
-        elapsed_s, busy_s = call.run_times
-        run = _run_time(elapsed_s, busy_s)
-
-    return CallTimes(
-        check_s=call.check_s,
-        started_at=started_at,
-        ended_at=call.checked_at,
-        run=run,
-        key=key,
-        item_count=item_count,
-    )
 
 
 def _run_time(elapsed_s: float, busy_s: float | None) -> RunTime:

@@ -138,44 +138,26 @@ class Payoff:
         if self.state is State.BYPASSED:
             return []
 
-        self._update_slow_calls(times)
-        if not self._has_enough_slow_calls():
+        if times.check_s <= SLOW_CHECK_S:  # A quick check ends the streak.
+            self.was_last_check_slow = False
+            self._slow_calls = []
+        elif not self.was_last_check_slow:
+            # Begin a streak, but leave out this first call. It may have hashed a large value, and
+            # later calls can reuse that hash.
+            self.was_last_check_slow = True
+            self._first_slow_check_ended_at = times.ended_at
+            self._slow_calls = []
+        elif times.started_at >= self._first_slow_check_ended_at:  # late enough to reuse the hash
+            self._slow_calls.append(times)
+
+        are_all_very_slow = all(call.check_s > VERY_SLOW_CHECK_S for call in self._slow_calls)
+        needed_checks = STREAK_LENGTH - 1 if are_all_very_slow else STREAK_LENGTH
+        if len(self._slow_calls) < needed_checks:
             return []
 
         slow_calls = self._slow_calls
         self._slow_calls = []
         return slow_calls
-
-    def _update_slow_calls(self, times: CallTimes) -> None:
-        """Keep the list of consecutive calls that were slow to hash (check) their inputs."""
-        if times.check_s <= SLOW_CHECK_S:
-            self._end_slow_streak()
-        elif not self.was_last_check_slow:
-            self._begin_slow_streak(first_call=times)
-        elif not self._overlaps_first_slow_call(times):
-            self._slow_calls.append(times)
-
-    def _end_slow_streak(self) -> None:
-        self.was_last_check_slow = False
-        self._slow_calls = []
-
-    def _begin_slow_streak(self, first_call: CallTimes) -> None:
-        """Start counting slow calls, but leave out the first.
-
-        It may have hashed a large value. Later calls can reuse that hash, and be quick.
-        """
-        self.was_last_check_slow = True
-        self._first_slow_check_ended_at = first_call.ended_at
-        self._slow_calls = []
-
-    def _overlaps_first_slow_call(self, times: CallTimes) -> bool:
-        """Return whether a call began too early to reuse the hashes of the first slow call."""
-        return times.started_at < self._first_slow_check_ended_at
-
-    def _has_enough_slow_calls(self) -> bool:
-        are_all_very_slow = all(times.check_s > VERY_SLOW_CHECK_S for times in self._slow_calls)
-        needed_checks = STREAK_LENGTH - 1 if are_all_very_slow else STREAK_LENGTH
-        return len(self._slow_calls) >= needed_checks
 
     def add_moderate_check(self, check_s: float) -> bool:
         """Add up the checks that are noticeable, but too quick to lead to a bypass.
@@ -260,23 +242,16 @@ class Payoff:
         hit_would_have_saved_s = run.seconds - self.check_s
         is_costly = hit_would_have_saved_s >= COSTLY_S
 
-        if is_costly or self._should_have_been_cached(run):
-            self._resume_caching(run)
+        cost_of_caching_s = CHECKS_PER_MISS * self.check_s
+        may_have_called_paid_service = run.has_waited
+        if is_costly or run.seconds > cost_of_caching_s or may_have_called_paid_service:
+            # End the bypass, and back off. If many threads report a slow run, only the first does.
+            self._wasted_s = 0.0
+            if self.state is State.BYPASSED:
+                # With no wasted time left, `raise_threshold` sets the state to SAVING_TIME.
+                self.raise_threshold(BACKOFF_FACTOR * max(self.threshold_s, run.seconds))
 
         # Risk another such run only once caching has wasted many times what this one has cost.
         if is_costly:
             self.raise_threshold(COSTLY_RUN_FACTOR * hit_would_have_saved_s)
         return is_costly
-
-    def _should_have_been_cached(self, run: RunTime) -> bool:
-        """Return whether a run took longer than caching it would, or may have cost money."""
-        cost_of_caching_s = CHECKS_PER_MISS * self.check_s
-        may_have_called_paid_service = run.has_waited
-        return run.seconds > cost_of_caching_s or may_have_called_paid_service
-
-    def _resume_caching(self, run: RunTime) -> None:
-        """End a bypass, and back off. If many threads report a slow run, only the first does."""
-        self._wasted_s = 0.0
-        if self.state is State.BYPASSED:
-            # With no wasted time left, `raise_threshold` sets the state to SAVING_TIME.
-            self.raise_threshold(BACKOFF_FACTOR * max(self.threshold_s, run.seconds))
