@@ -69,7 +69,10 @@ class FormerNames:
         except TierclusterError:
             return []
 
-        yield from self._try_registering_current_name(entries)
+        # Register the name only if that is quick and allowed. The client may be read-only.
+        with suppress(TierclusterError):
+            deadline = monotonic() + MAX_WRITE_S
+            yield from with_deadline(deadline, self._register_current_name(entries))
 
         # Remember if there are none, so that later misses need no request.
         former_names = self._names_owned_by_this_copy(entries)
@@ -92,19 +95,13 @@ class FormerNames:
         if not self._script.path:
             return False
 
-        if (yield from self._has_other_copy_used_our_name()):
-            return False  # The copies agree on the name, so that is not the problem.
-        return (yield from self._has_other_copy())
-
-    def _has_other_copy_used_our_name(self) -> Procedure[bool]:
-        """Return whether another copy of the script has used the project's current name."""
         entries = yield from self._read_ownership()
         our_token = entries[self._token_key]
         owner_of_our_name = entries[self._current_owner_key]
-        return owner_of_our_name not in (None, our_token)
+        if owner_of_our_name not in (None, our_token):
+            return False  # Another copy agrees on the name, so that is not the problem.
 
-    def _has_other_copy(self) -> Procedure[bool]:
-        """Return whether the script has also run at another path, or on another machine."""
+        # The script may also have run at another path, or on another machine.
         token_keys = yield from self._catalog.list_copy_tokens(limit=2)  # one may be our own
         return any(key != self._token_key for key in token_keys)
 
@@ -123,15 +120,18 @@ class FormerNames:
 
         with self.revoking_on_failure():
             entries = yield from self._read_ownership()
-            yield from _delete_seemingly_absent(entries)
-            yield from self._delete_tokens_of_other_copies()
+
+            # Delete the entries that the read has not found, since their tier may only be down.
+            # Otherwise one could come back, and revive a name whose results are not invalidated.
+            absent_keys = [key for key, data in entries.items() if data is None]
+            if absent_keys:
+                yield DeleteOp(absent_keys)
+
+            other_tokens = Selection(self._catalog.copy_tokens_prefix, excluded=self._copy_id)
+            delete = self._api.store.delete_selected(other_tokens.encode(), None)
+            yield from with_deadline(self._api.new_deadline(), delete)
 
         return self._names_owned_by_this_copy(entries)
-
-    def _delete_tokens_of_other_copies(self) -> Procedure[None]:
-        other_tokens = Selection(self._catalog.copy_tokens_prefix, excluded=self._copy_id)
-        delete = self._api.store.delete_selected(other_tokens.encode(), None)
-        yield from with_deadline(self._api.new_deadline(), delete)
 
     @contextmanager
     def revoking_on_failure(self) -> Iterator[None]:
@@ -189,12 +189,6 @@ class FormerNames:
             return []
         return [name for name, key in self._former_owner_keys.items() if entries[key] == token]
 
-    def _try_registering_current_name(self, entries: _Entries) -> Procedure[None]:
-        """Register the name if that is quick and allowed. The client may be read-only."""
-        with suppress(TierclusterError):
-            deadline = monotonic() + MAX_WRITE_S
-            yield from with_deadline(deadline, self._register_current_name(entries))
-
     def _register_current_name(self, entries: _Entries) -> Procedure[None]:
         """Record that this copy of the script stores results under the project's current name.
 
@@ -207,18 +201,14 @@ class FormerNames:
         if owner == _SHARED:
             return
 
-        our_token = yield from self._get_or_create_token(entries)
+        our_token = entries[self._token_key]
+        if not our_token:
+            our_token = yield from _set_default(self._token_key, os.urandom(TOKEN_BYTES))
         if not owner:
             owner = yield from _set_default(name_key, our_token)  # another copy may be quicker
         if owner != our_token:
-            yield from _mark_name_as_shared(name_key)
-
-    def _get_or_create_token(self, entries: _Entries) -> Procedure[bytes]:
-        """Return the random value that identifies this copy of the script."""
-        token = entries[self._token_key]
-        if token:
-            return token
-        return (yield from _set_default(self._token_key, os.urandom(TOKEN_BYTES)))
+            # Several copies have results under this name, so none may use them after a rename.
+            yield StoreOp(Mode.SET, (name_key,), (_SHARED,), _FLAGS, LAST_USE_TTL_S)
 
 
 @lru_cache(MAX_HOMES)
@@ -229,21 +219,6 @@ def possible_former_names(script: Home) -> list[Home]:
 
 def _read(keys: Sequence[bytes]) -> Procedure[_Entries]:
     return read_entries(keys, lambda key, data: data)
-
-
-def _delete_seemingly_absent(entries: _Entries) -> Procedure[None]:
-    """Delete the entries that a read has not found, since their tier may only be down.
-
-    Otherwise one could come back, and revive a name whose results we have not invalidated.
-    """
-    absent_keys = [key for key, data in entries.items() if data is None]
-    if absent_keys:
-        yield DeleteOp(absent_keys)
-
-
-def _mark_name_as_shared(name_key: bytes) -> Procedure[None]:
-    """Record that several copies have results under a name, so none uses them after a rename."""
-    yield StoreOp(Mode.SET, (name_key,), (_SHARED,), _FLAGS, LAST_USE_TTL_S)
 
 
 def _set_default(key: bytes, data: bytes) -> Procedure[bytes]:
