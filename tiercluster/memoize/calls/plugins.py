@@ -219,37 +219,22 @@ def _record_plugin(frame: FrameType, plugin: Plugin) -> None:
     requester = _find_requesting_frame(frame)
     if _is_at_import_statement(requester):
         return  # The key already covers the modules in ordinary ``import`` statements.
-    if _is_request_by_tiercluster(requester):
-        return
+    if find_caller(requester) is None:
+        return  # The request is tiercluster's own.
 
-    library_may_keep_it = _may_library_keep(plugin)
+    # A library such as gym may keep the plugin, and never import it again. All later runs that use
+    # the library then depend on the plugin. We assume that only if a run has loaded the module, and
+    # not if the program had imported it before.
+    library_may_keep_it = _was_loaded_by_run(plugin)
     for watch in watches_of_file(str(plugin)):  # one for each running function
-        _add_plugin_to_run(watch, plugin)
+        _plugins_by_watch.setdefault(watch, set()).add(plugin)
+        watch.read_listener = _import_time_reads  # records what the plugin reads as it loads
         _plugins_of_earlier_runs.remember(requester, plugin, for_library=library_may_keep_it)
 
 
 def _is_at_import_statement(frame: FrameType) -> bool:
     current_opcode = frame.f_code.co_code[frame.f_lasti]
     return current_opcode == _IMPORT_STATEMENT_OPCODE
-
-
-def _is_request_by_tiercluster(requester: FrameType) -> bool:
-    return find_caller(requester) is None
-
-
-def _may_library_keep(plugin: Plugin) -> bool:
-    """Return whether a library such as gym may keep this plugin, and never import it again.
-
-    All later runs that use the library then depend on the plugin. We assume that only if a run has
-    loaded the module, and not if the program had imported it before.
-    """
-    return _was_loaded_by_run(plugin)
-
-
-def _add_plugin_to_run(watch: Watch, plugin: Plugin) -> None:
-    """Note that a run uses a plugin, and start recording what the plugin reads as it loads."""
-    _plugins_by_watch.setdefault(watch, set()).add(plugin)
-    watch.read_listener = _import_time_reads
 
 
 def _find_requesting_frame(frame: FrameType) -> FrameType:
@@ -309,9 +294,14 @@ class PluginInputs:
         if plugins or call.computed_imports:
             strings = collect_call_strings(self._keys.settings.function, call, items)
             if call.computed_imports or _may_bring_new_code(plugins, strings):
-                extended_call = self._record_all_loaded_modules(call, plugins, strings)
+                # We cannot tell which of the user's loaded modules a plugin uses, so record all.
+                plugins |= self._find_plugins_in_script(strings)
+                globals_by_module = _find_loaded_code(plugins, call)
+                self._record_loaded_code(call, plugins, globals_by_module)
+                extended_call = self._follow_plugin_code(call, globals_by_module, strings)
             else:
-                self._record_only_own_files(plugins)
+                # Leave out the main script, or any edit of the program would cause a miss.
+                self._record_source_files(_paths_of(plugins) - _script_files())
 
         # Add the code that has run although the key lacks it, such as a registered function.
         executed_plugins = self._find_executed_code(call)
@@ -372,25 +362,6 @@ class PluginInputs:
         self.hidden_inputs += self._record_globals(call, code, variables)
         return code
 
-    def _record_only_own_files(self, plugins: set[Plugin]) -> None:
-        """Record the source files of plugins that lead to no further code.
-
-        The main script is left out, or any edit of the program would cause a miss.
-        """
-        self._record_source_files(_paths_of(plugins) - _script_files())
-
-    def _record_all_loaded_modules(
-        self, call: Call, plugins: set[Plugin], strings: CallStrings
-    ) -> Call:
-        """Record all loaded modules of the user's, since we cannot tell which ones a plugin uses.
-
-        Return the call, extended by the code of its plugins.
-        """
-        plugins |= self._find_plugins_in_script(strings)
-        globals_by_module = _find_loaded_code(plugins, call)
-        self._record_loaded_code(call, plugins, globals_by_module)
-        return self._follow_plugin_code(call, globals_by_module, strings)
-
     def _find_plugins_in_script(self, strings: CallStrings) -> set[Plugin]:
         """If the call mentions ``__main__``, return the script and what the call names in it."""
         if not any(SCRIPT in text for text in strings.all_strings | self._watch.imports):
@@ -415,33 +386,25 @@ class PluginInputs:
         requested_script_files = _paths_of(plugins) & script_files
         self._record_source_files(_paths_of(loaded_code) | requested_script_files)
 
-        self._record_import_time_reads()
-        self._record_missing_modules()
-
-        is_notebook = not script_files
-        if is_notebook:
-            self._record_plugins_in_notebook(call, plugins)
-
-    def _record_missing_modules(self) -> None:
-        """Make the result outdated as soon as the user adds a module that the run did not find."""
-        for path in _paths_for_missing_modules(self._watch.imports):
-            self._watch.record_missing(path, Caller.USER)
-
-    def _record_import_time_reads(self) -> None:
-        """Record what plugins read when they were first imported, which affects later runs too."""
+        # What plugins read when they were first imported affects later runs too.
         for path in _import_time_reads.paths:
             self._watch.record_read(path, Caller.USER)
         for name in _import_time_reads.variables:
             self._watch.record_variable(name, os.environ.get(name), Caller.USER)
 
-    def _record_plugins_in_notebook(self, call: Call, plugins: set[Plugin]) -> None:
-        """Record the plugins that a notebook defines as hidden, since they have no source file."""
-        in_notebook = [
-            plugin
-            for plugin in plugins
-            if isinstance(plugin, Definition) and plugin.module == SCRIPT
-        ]
-        self.hidden_inputs += self._keys.code.find_code_outside_key(call, in_notebook)
+        # The result is outdated as soon as the user adds a module that the run did not find.
+        for path in _paths_for_missing_modules(self._watch.imports):
+            self._watch.record_missing(path, Caller.USER)
+
+        # The plugins that a notebook defines have no source file, so they are hidden inputs.
+        is_notebook = not script_files
+        if is_notebook:
+            in_notebook = [
+                plugin
+                for plugin in plugins
+                if isinstance(plugin, Definition) and plugin.module == SCRIPT
+            ]
+            self.hidden_inputs += self._keys.code.find_code_outside_key(call, in_notebook)
 
     def _record_source_files(self, paths: set[str]) -> None:
         _check_not_edited_since_import(paths)
@@ -458,54 +421,20 @@ class PluginInputs:
             namespaces: The globals of each plugin, and of the user's other loaded modules.
             strings: The strings and names in the call's code and arguments.
         """
-        plugins_of_this_run = self._find_requested(namespaces, strings)
+        # Find the loaded code that this run requested, or that one of its strings names. A string
+        # is enough, because a loader may have kept the plugin from an earlier request.
+        named_files = _module_files_named_by(_dotted_strings(strings) | strings.argument_strings)
+        requested: set[Plugin] = {ModuleFile(path) for path in named_files}
+        requested.update(_plugins_by_watch.get(self._watch, ()))
+        plugins_of_this_run = requested.intersection(namespaces)
         plugins_of_any_run = plugins_of_this_run | set(filter(_is_certainly_plugin, namespaces))
-        mentioned_names = _names_mentioned_in(strings)
 
-        self._record_globals_of_plugins(call, plugins_of_any_run, namespaces, mentioned_names)
+        words_in_strings = re.split(r"\W", " ".join(strings.all_strings))
+        mentioned_names = {*strings.identifiers, *words_in_strings}
 
-        likely_plugins = plugins_of_this_run or plugins_of_any_run
-        return self._add_mentioned_code(call, likely_plugins, namespaces, mentioned_names)
-
-    def _add_mentioned_code(
-        self,
-        call: Call,
-        plugins: Iterable[Plugin],
-        namespaces: Mapping[Plugin, Namespace],
-        mentioned_names: Collection[str],
-    ) -> Call:
-        """Return a copy of the call that also has the plugins' functions that it mentions by name.
-
-        A call's code is later searched for file names, and the result depends on those files. That
-        is why the other functions are left out. An unused function might name a log file, which
-        changes all the time, and would make every call a miss.
-        """
+        # For globals, search the plugins' whole files, since any of their functions may have run.
         plugin_code = self._find_code_used_by(
-            plugins, namespaces, mentioned_names, whole_files=False
-        )
-        return self._extend_call(call, plugin_code)
-
-    def _extend_call(self, call: Call, plugin_code: Reach) -> Call:
-        """Return a copy of the call that also has the plugins' code, for the checks that follow."""
-        # Helpers under `functools.cache` that were empty before the run hold nothing outdated.
-        helpers = plugin_code.definitions.memoized_helpers.keys()
-        note_empty_memos(helpers - self.helpers_filled_before)
-
-        extended_call = copy(call)
-        extended_call.reachable_code = [*call.reachable_code, plugin_code]
-        return extended_call
-
-    def _record_globals_of_plugins(
-        self,
-        call: Call,
-        plugins: Iterable[Plugin],
-        namespaces: Mapping[Plugin, Namespace],
-        mentioned_names: Collection[str],
-    ) -> None:
-        """Record the globals that plugins read, and the main script if they call into it."""
-        # Search the plugins' whole files, since any of their functions may have run.
-        plugin_code = self._find_code_used_by(
-            plugins, namespaces, mentioned_names, whole_files=True
+            plugins_of_any_run, namespaces, mentioned_names, whole_files=True
         )
         self._keys.code.check_fully_hashed(plugin_code)
         self._requested_functions.update(ids_of_functions(plugin_code.definitions.functions))
@@ -516,15 +445,24 @@ class PluginInputs:
 
         self.hidden_inputs += self._record_globals(call, plugin_code, _globals_read_by(plugin_code))
 
-    def _find_requested(self, loaded_code: Iterable[Plugin], strings: CallStrings) -> set[Plugin]:
-        """Return the loaded code that this run requested, or that one of its strings names.
+        # Add only those functions to the call that it mentions by name. A call's code is later
+        # searched for file names, and the result depends on those files. An unused function might
+        # name a log file, which changes all the time, and would make every call a miss.
+        likely_plugins = plugins_of_this_run or plugins_of_any_run
+        mentioned_code = self._find_code_used_by(
+            likely_plugins, namespaces, mentioned_names, whole_files=False
+        )
+        return self._extend_call(call, mentioned_code)
 
-        A string is enough, because a loader may have kept the plugin from an earlier request.
-        """
-        named_files = _module_files_named_by(_dotted_strings(strings) | strings.argument_strings)
-        requested: set[Plugin] = {ModuleFile(path) for path in named_files}
-        requested.update(_plugins_by_watch.get(self._watch, ()))
-        return requested.intersection(loaded_code)
+    def _extend_call(self, call: Call, plugin_code: Reach) -> Call:
+        """Return a copy of the call that also has the plugins' code, for the checks that follow."""
+        # Helpers under `functools.cache` that were empty before the run hold nothing outdated.
+        helpers = plugin_code.definitions.memoized_helpers.keys()
+        note_empty_memos(helpers - self.helpers_filled_before)
+
+        extended_call = copy(call)
+        extended_call.reachable_code = [*call.reachable_code, plugin_code]
+        return extended_call
 
     def _find_code_used_by(
         self,
@@ -565,39 +503,34 @@ class PluginInputs:
         """
         all_code = [*call.reachable_code, plugin_code]
         for variable in variables:
-            module, _ = split_at_loaded_module(variable.qualified_name)
-            if not _may_be_changed_by(all_code, variable):
-                self._record_global(module, variable.qualified_name)
-            elif not _is_change_harmless(variable, module, call):
-                yield _report_changed_global(variable)
+            name = variable.qualified_name
+            module, _ = split_at_loaded_module(name)
 
-    def _record_global(self, module: Any, name: str) -> None:
-        """Record the hash that a global of this module must have for a hit.
+            if any(variable.name in code.writes.altered_globals for code in all_code):
+                # A change is harmless if the key has the earlier value, or if a run has loaded the
+                # module itself.
+                is_in_key = any(
+                    variable.symbol in code.digests_by_symbol for code in call.reachable_code
+                )
+                if not is_in_key and not _was_module_loaded_by_run(module):
+                    yield HiddenInput(
+                        f"it loads code that reads the {variable.symbol}, which it may also change",
+                        "List whatever that variable is computed from in depends_on=",
+                        name=name,
+                    )
+                continue
 
-        If a run has loaded the module, a hit may not have it. The result is then still valid if
-        the global had its first value, because a run would import the module and find that value.
-        """
-        is_loaded_by_run = _was_module_loaded_by_run(module)
-        digest = self._keys.code.hash_global(name)
-        if not is_loaded_by_run:
-            self._watch.globals[name] = [digest]
-            return
+            is_loaded_by_run = _was_module_loaded_by_run(module)
+            digest = self._keys.code.hash_global(name)
+            if not is_loaded_by_run:
+                self._watch.globals[name] = [digest]
+                continue
 
-        FIRST_VALUES.remember(module, name, digest)
-        has_first_value = FIRST_VALUES.includes(name, digest)
-        self._watch.globals[name] = [digest, ABSENT] if has_first_value else [digest]
-
-
-def _may_be_changed_by(all_code: Iterable[Reach], variable: _Global) -> bool:
-    return any(variable.name in code.writes.altered_globals for code in all_code)
-
-
-def _report_changed_global(variable: _Global) -> HiddenInput:
-    return HiddenInput(
-        f"it loads code that reads the {variable.symbol}, which it may also change",
-        "List whatever that variable is computed from in depends_on=",
-        name=variable.qualified_name,
-    )
+            # A hit may not have this module. The result is then still valid if the global had its
+            # first value, because a run would import the module and find that value.
+            FIRST_VALUES.remember(module, name, digest)
+            has_first_value = FIRST_VALUES.includes(name, digest)
+            self._watch.globals[name] = [digest, ABSENT] if has_first_value else [digest]
 
 
 def _definition_around(execution: Execution) -> Definition | None:
@@ -622,15 +555,6 @@ def _report_uncheckable(execution: Execution) -> HiddenInput:
     return HiddenInput(reason, f"Pass depends_on=[{name.partition('.')[0]}]")
 
 
-def _is_change_harmless(variable: _Global, module: Any, call: Call) -> bool:
-    """Return whether a result may be stored although its run may have changed a plugin's global.
-
-    That is so if the key has the earlier value, or if a run has loaded the module itself.
-    """
-    is_in_key = any(variable.symbol in code.digests_by_symbol for code in call.reachable_code)
-    return is_in_key or _was_module_loaded_by_run(module)
-
-
 def _was_module_loaded_by_run(module: Any) -> bool:
     return _was_loaded_by_run(ModuleFile(file_of(globals_in(module)) or ""))
 
@@ -642,38 +566,26 @@ def _classes_named_by_strings(call: Call, items: Sequence[Any]) -> set[Plugin]:
     reveals that, so the key does not cover the class's code. Functions are not matched, because
     their names are too often ordinary words, such as "train".
     """
-    texts = _strings_in_arguments_and_code(call, items)
-    classes_in_key = {id(cls) for code in call.reachable_code for cls in code.definitions.classes}
-
-    classes: set[Plugin] = set()
-    for namespace in _globals_of_functions(call):
-        for name in texts & namespace.keys():
-            value = namespace[name]
-            if _is_user_class(value) and id(value) not in classes_in_key:
-                classes.add(Definition(module=str(namespace.get("__name__")), name=name))
-    return classes
-
-
-def _strings_in_arguments_and_code(call: Call, items: Sequence[Any]) -> set[str]:
     values = (*items, *(argument.value for argument in call.arguments))
     texts = {value for value in values if type(value) is str}
     for code in call.reachable_code:
         texts |= code.files.strings
-    return texts
 
-
-def _is_user_class(value: Any) -> bool:
-    return issubclass(type(value), type) and is_user_code(value)
-
-
-def _globals_of_functions(call: Call) -> Iterable[Namespace]:
-    """Return the globals of each module that has a function which the call may run."""
+    classes_in_key = {id(cls) for code in call.reachable_code for cls in code.definitions.classes}
     namespaces_by_id = {
         id(function.__globals__): function.__globals__
         for code in call.reachable_code
         for function in code.definitions.functions
     }
-    return namespaces_by_id.values()
+
+    classes: set[Plugin] = set()
+    for namespace in namespaces_by_id.values():
+        for name in texts & namespace.keys():
+            value = namespace[name]
+            is_user_class = issubclass(type(value), type) and is_user_code(value)
+            if is_user_class and id(value) not in classes_in_key:
+                classes.add(Definition(module=str(namespace.get("__name__")), name=name))
+    return classes
 
 
 def _may_bring_new_code(plugins: Iterable[Plugin], strings: CallStrings) -> bool:
@@ -682,7 +594,15 @@ def _may_bring_new_code(plugins: Iterable[Plugin], strings: CallStrings) -> bool
     Many such imports are harmless. For example, `torch.compile` imports the module of the function
     that it compiles, but the key covers that function already.
     """
-    harmless_files = _files_covered_by_key(strings)
+    covered_files = {slashed(code.co_filename) for code in strings.code_objects}
+
+    # `importlib.resources` imports a package only to find its data files.
+    for directory in strings.package_directories:
+        covered_files.add(f"{slashed(directory)}/__init__.py")
+
+    # A string such as "models.Net" may select a class in such a file that is not in the key.
+    harmless_files = covered_files - _module_files_named_by(_dotted_strings(strings))
+
     for plugin in plugins:
         if not isinstance(plugin, ModuleFile):
             return True  # It is a function or class that was picked by its name.
@@ -693,30 +613,12 @@ def _may_bring_new_code(plugins: Iterable[Plugin], strings: CallStrings) -> bool
     return False
 
 
-def _files_covered_by_key(strings: CallStrings) -> set[str]:
-    """Return the source files that a call may import by name without using any further code."""
-    paths = {slashed(code.co_filename) for code in strings.code_objects}
-
-    # `importlib.resources` imports a package only to find its data files.
-    for directory in strings.package_directories:
-        paths.add(f"{slashed(directory)}/__init__.py")
-
-    # A string such as "models.Net" may select a class in such a file that is not in the key.
-    return paths - _module_files_named_by(_dotted_strings(strings))
-
-
 def _is_certainly_plugin(code: Plugin) -> bool:
     """Return whether code was picked by its name, or is a module that some run has loaded.
 
     Any other module is one that the program has merely imported in the ordinary way.
     """
     return isinstance(code, Definition) or _was_loaded_by_run(code)
-
-
-def _names_mentioned_in(strings: CallStrings) -> set[str]:
-    """Return the identifiers in a call's code, and the words in its strings."""
-    words_in_strings = re.split(r"\W", " ".join(strings.all_strings))
-    return {*strings.identifiers, *words_in_strings}
 
 
 def _dotted_strings(strings: CallStrings) -> set[str]:
@@ -758,7 +660,8 @@ def _find_loaded_code(plugins: Iterable[Plugin], call: Call) -> dict[Plugin, Nam
         if not path:
             continue
 
-        if _needs_tracking(module, call):
+        package = user_package_of(module)  # Libraries have none.
+        if package and package != SCRIPT and not call.has_source_of(package):
             namespaces[ModuleFile(path)] = globals_in(module)
         else:
             namespaces.pop(ModuleFile(path), None)  # even if it is a plugin
@@ -770,14 +673,6 @@ def _placeholder_globals(plugin: Plugin) -> Namespace:
     if isinstance(plugin, ExecutedCode) and plugin.module in sys.modules:
         return globals_in(sys.modules[plugin.module])
     return {"__name__": str(plugin), "__file__": str(plugin)}
-
-
-def _needs_tracking(module: Any, call: Call) -> bool:
-    """Return whether a module is the user's, but neither the main script nor in the call's key."""
-    package = user_package_of(module)  # Libraries have none.
-    if not package or package == SCRIPT:
-        return False
-    return not call.has_source_of(package)
 
 
 def _paths_for_missing_modules(requested_modules: set[str]) -> Iterator[str]:
@@ -823,7 +718,9 @@ def _globals_read_by(plugin_code: Reach) -> Iterator[_Global]:
 
     A later hit looks each one up by its qualified name, and compares its value.
     """
-    class_name_by_id = _qualified_class_names_by_id(plugin_code)
+    class_name_by_id: dict[object, str] = {
+        id(cls): f"{module_of(cls)}.{cls.__qualname__}" for cls in plugin_code.definitions.classes
+    }
 
     for symbol, variable in plugin_code.variables.items():
         owner_id, name = variable.id  # For a class attribute, ``owner_id`` is ``id(cls)``.
@@ -834,25 +731,15 @@ def _globals_read_by(plugin_code: Reach) -> Iterator[_Global]:
 
         is_in_class = owner_id in class_name_by_id
         qualified_name = f"{class_name_by_id[owner_id]}.{name}" if is_in_class else symbol.name
-        if _should_hit_check(qualified_name, is_in_class=is_in_class):
+        module, attribute_names = split_at_loaded_module(qualified_name)
+        if not file_of(globals_in(module)):
+            continue
+
+        # Methods are skipped: their source is checked anyway, and they may hold changing caches.
+        value = static_attribute(module, attribute_names)
+        is_method = is_in_class and hasattr(type(value), "__get__")
+        if not is_method:
             yield _Global(symbol, qualified_name, name)
-
-
-def _qualified_class_names_by_id(code: Reach) -> dict[object, str]:
-    return {id(cls): f"{module_of(cls)}.{cls.__qualname__}" for cls in code.definitions.classes}
-
-
-def _should_hit_check(qualified_name: str, *, is_in_class: bool) -> bool:
-    """Return whether a later hit should compare the value of a variable such as ``config.RATE``."""
-    module, attribute_names = split_at_loaded_module(qualified_name)
-
-    if not file_of(globals_in(module)):
-        return False
-
-    # Methods are skipped: their source is checked anyway, and they may hold changing caches.
-    value = static_attribute(module, attribute_names)
-    is_method = is_in_class and hasattr(type(value), "__get__")
-    return not is_method
 
 
 # --- presenting a plugin to the analysis of functions ---------------------------------------------
@@ -891,10 +778,14 @@ class _PluginParts(NamedTuple):
     def _build_statements(self, file_name: str) -> list[ast.stmt]:
         """Return statements that refer to these parts, such as ``from envs import Grid``."""
         if isinstance(self.plugin, Definition):
-            return [_import_statement_for(self.plugin)]
+            statement = ast.ImportFrom(self.plugin.module, [ast.alias(self.plugin.name)], level=0)
+            return [ast.fix_missing_locations(statement)]
 
-        source_statements = _statements_run_on_import(ast.parse(self.source, file_name))
-        return source_statements + [_statement_reading(name) for name in self.names]
+        statements = _statements_run_on_import(ast.parse(self.source, file_name))
+        for name in self.names:
+            read_name = ast.Expr(ast.Name(name, ast.Load()))
+            statements.append(ast.fix_missing_locations(read_name))
+        return statements
 
 
 def _select_parts(
@@ -912,15 +803,6 @@ def _select_parts(
     names = sorted(name for name in mentioned_names if callable(module_globals.get(name)))
     source = read_or_empty(plugin.path) if whole_file else b""
     return _PluginParts(plugin, tuple(names), source)
-
-
-def _import_statement_for(definition: Definition) -> ast.stmt:
-    statement = ast.ImportFrom(definition.module, [ast.alias(definition.name)], level=0)
-    return ast.fix_missing_locations(statement)
-
-
-def _statement_reading(name: str) -> ast.stmt:
-    return ast.fix_missing_locations(ast.Expr(ast.Name(name, ast.Load())))
 
 
 def _statements_run_on_import(module: ast.Module) -> list[ast.stmt]:
@@ -994,15 +876,11 @@ def _check_not_edited_since_import(paths: Collection[str]) -> None:
         if path is None or path not in paths:
             continue
 
-        if _was_edited_since_import(path, namespace):
+        status = status_of(path)
+        if status is not None and status.st_ctime_ns > _load_time_ns(path, namespace):
             raise SerializationError(
                 f"{path} was edited after it was imported; reload the module, or restart Python"
             )
-
-
-def _was_edited_since_import(path: str, namespace: Namespace) -> bool:
-    status = status_of(path)
-    return status is not None and status.st_ctime_ns > _load_time_ns(path, namespace)
 
 
 def _load_time_ns(path: str, namespace: Namespace) -> int:
@@ -1012,21 +890,18 @@ def _load_time_ns(path: str, namespace: Namespace) -> int:
     if last_estimate is not None and last_estimate.identity is identity:
         return last_estimate.time_ns
 
-    time_ns = _estimate_load_time_ns(namespace, is_first_estimate=last_estimate is None)
-    _load_times.put(path, _LoadTime(identity, time_ns))
-    return time_ns
-
-
-def _estimate_load_time_ns(namespace: Namespace, *, is_first_estimate: bool) -> int:
-    """Estimate when the module with these globals was loaded, which Python does not record."""
+    # Python does not record the time, so it has to be estimated.
     bytecode_status = status_of(namespace.get("__cached__") or "")
     if bytecode_status:
         # Importing an edited module rewrites its bytecode file, so that file's time tells when.
-        return max(bytecode_status.st_ctime_ns, _PROCESS_START_NS)
+        time_ns = max(bytecode_status.st_ctime_ns, _PROCESS_START_NS)
+    elif namespace.get("__name__") == SCRIPT and last_estimate is None:
+        time_ns = _PROCESS_START_NS  # The main script was read when the process began.
+    else:
+        time_ns = time.time_ns()  # There is no evidence, so assume that the code is up to date.
 
-    if namespace.get("__name__") == SCRIPT and is_first_estimate:
-        return _PROCESS_START_NS  # The main script was read when the process began.
-    return time.time_ns()  # There is no evidence, so assume that the code is up to date.
+    _load_times.put(path, _LoadTime(identity, time_ns))
+    return time_ns
 
 
 def _identity_of_load(namespace: Namespace) -> object:
