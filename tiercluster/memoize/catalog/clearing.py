@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Sequence
+from collections.abc import Sequence
 
 from tiercluster.operations.operations import (
     DeleteOp,
@@ -41,33 +41,21 @@ def clear_results(catalog: Catalog, on_keys: OnKeys = ignore_keys) -> Procedure[
         Unavailable: The function may have custom keys, and an outage hides some entries.
     """
     count = yield from _clear_custom_keys(catalog, on_keys)
-    count += yield from _clear_default_keys(catalog, on_keys)
-    yield from _invalidate_results_of_callers(catalog)
-    yield from _disown_results_under_former_names(catalog)
-    yield from catalog.clear(on_keys)
-    return count
-
-
-def _clear_default_keys(catalog: Catalog, on_keys: OnKeys) -> Procedure[int]:
-    """Delete a function's results that were stored without ``key=``, and return their number."""
     default_key_prefix = catalog.result_prefix + "{"  # the hash of the arguments follows
-    return scans.delete_prefix(catalog.api, default_key_prefix, on_keys)
+    count += yield from scans.delete_prefix(catalog.api, default_key_prefix, on_keys)
 
+    # Invalidate the results that other cached functions have computed by calling this one.
+    yield from CallTags.of_function(catalog.result_prefix).invalidate(catalog.api, calls=None)
 
-def _invalidate_results_of_callers(catalog: Catalog) -> Procedure[None]:
-    """Invalidate the results that other cached functions have computed by calling this one."""
-    return CallTags.of_function(catalog.result_prefix).invalidate(catalog.api, calls=None)
-
-
-def _disown_results_under_former_names(catalog: Catalog) -> Procedure[None]:
-    """Keep a script from using the results that it stored before its project was renamed.
-
-    We do not know the old name. But each copy of the script uses its old results only while its
-    token is in the catalog, so this deletes the tokens; see `calls.former_names`.
-    """
+    # A script may have stored results before its project was renamed, and we do not know the old
+    # name. But each copy of the script uses its old results only while its token is in the catalog,
+    # so delete the tokens; see `calls.former_names`.
     is_in_script = "@" in catalog.result_prefix  # as in "function@location:"
     if is_in_script:
         yield from scans.delete_selected(catalog.catalog_api, catalog.copy_tokens_prefix)
+
+    yield from catalog.clear(on_keys)
+    return count
 
 
 class _KeyKinds:
@@ -107,79 +95,41 @@ def _clear_custom_keys(catalog: Catalog, on_keys: OnKeys) -> Procedure[int]:
     result has a record in the catalog, which tells its key. So this scans those records.
     """
     key_kinds = _KeyKinds()
-    deleted_count = yield from _scan_records_and_delete(catalog, key_kinds, on_keys)
+    deleted_count = 0
+    scan = scans.KeyScan(catalog.catalog_api, catalog.keys.records_prefix, match=None, limit=None)
+    while not scan.is_done:
+        # Only a result with a default key has a code version. So once one record has shown a
+        # version, the other records with that version need not be read.
+        page = yield from scan.encoded_keys()
+        record_keys = [
+            key for key in page if code_version_in(key) not in key_kinds.default_key_versions
+        ]
+        records = yield from read_records(record_keys)
+        key_kinds.add(records)
+
+        # A key function can return any key, so its results are deleted one by one. Invalidating
+        # their tag would neither count them nor free their space.
+        result_keys = [
+            record.key for record in records if record.has_custom_key and record.pattern is None
+        ]
+        if result_keys:
+            delete = DeleteOp(catalog.api.space.encode_keys(result_keys))
+            yield delete
+            on_keys(len(result_keys))
+            deleted_count += sum(delete.found)
 
     # During an outage, the scan may have missed records, and their results would survive. Default
     # keys are not affected, because the caller deletes them by their common prefix.
     if not key_kinds.are_all_default:
         yield from catalog.api.store.check_listable()  # raises during an outage
 
+    # All results of a key function carry one tag, even those without a record.
     if key_kinds.has_key_function:
-        yield from _invalidate_results_of_key_function(catalog)
+        function_name = re.split("[@:]", catalog.result_prefix)[0]  # from "function@location:"
+        yield from catalog.api.tags.invalidate(own_tag_of(function_name))
+
     for pattern in key_kinds.template_patterns:
-        deleted_count += yield from _delete_results_matching(catalog, pattern, on_keys)
+        if pattern.is_valid:
+            selector = pattern.selector(catalog.api.space)
+            deleted_count += yield from scans.delete_selected(catalog.api, selector, on_keys)
     return deleted_count
-
-
-def _scan_records_and_delete(
-    catalog: Catalog, key_kinds: _KeyKinds, on_keys: OnKeys
-) -> Procedure[int]:
-    """Fill in ``key_kinds`` from a function's records, and delete the results of a key function.
-
-    Such a function can return any key, so its results are deleted one by one. Return their number.
-    """
-    deleted_count = 0
-    scan = scans.KeyScan(catalog.catalog_api, catalog.keys.records_prefix, match=None, limit=None)
-    while not scan.is_done:
-        page = yield from scan.encoded_keys()
-        records = yield from _read_possibly_custom_records(page, key_kinds.default_key_versions)
-        key_kinds.add(records)
-        deleted_count += yield from _delete_results_of_key_function(catalog, records, on_keys)
-    return deleted_count
-
-
-def _read_possibly_custom_records(
-    record_keys: Sequence[bytes], versions_with_default_keys: Container[str | None]
-) -> Procedure[list[Record]]:
-    """Read these records, except those that certainly describe results with default keys.
-
-    Only a result with a default key has a code version. So once one record has shown a version,
-    all further keys with that version are default keys.
-    """
-    keys = [key for key in record_keys if code_version_in(key) not in versions_with_default_keys]
-    return read_records(keys)
-
-
-def _delete_results_of_key_function(
-    catalog: Catalog, records: Sequence[Record], on_keys: OnKeys
-) -> Procedure[int]:
-    """Delete the results of those records whose keys came from a key function, and count them.
-
-    Invalidating their tag would neither count these results nor free their space.
-    """
-    result_keys = [
-        record.key for record in records if record.has_custom_key and record.pattern is None
-    ]
-    if not result_keys:
-        return 0
-    delete = DeleteOp(catalog.api.space.encode_keys(result_keys))
-    yield delete
-    on_keys(len(result_keys))
-    return sum(delete.found)
-
-
-def _invalidate_results_of_key_function(catalog: Catalog) -> Procedure[None]:
-    """Invalidate the tag that all results of a key function carry, even those without a record."""
-    function_name = re.split("[@:]", catalog.result_prefix)[0]  # from "function@location:"
-    yield from catalog.api.tags.invalidate(own_tag_of(function_name))
-
-
-def _delete_results_matching(
-    catalog: Catalog, pattern: KeyPattern, on_keys: OnKeys
-) -> Procedure[int]:
-    """Delete the results whose keys match the pattern of a key template, and count them."""
-    if not pattern.is_valid:
-        return 0
-
-    selector = pattern.selector(catalog.api.space)
-    return (yield from scans.delete_selected(catalog.api, selector, on_keys))

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from typing import Final
 
 from tiercluster.operations.operations import DeleteOp
@@ -54,26 +54,22 @@ class Pruning:
         Raises:
             Unavailable: An outage hides some entries, which may show that a version is in use.
         """
-        unused = yield from self._find_unused_versions(unused_s, current)
-
-        count = yield from self._delete(self._api, self._results_prefix, unused, is_dry=is_dry)
-        if not is_dry:  # Also delete the metadata of those results.
-            yield from self._delete(self._catalog_api, self._catalog_prefix, unused, is_dry=False)
-        return count
-
-    def _find_unused_versions(self, unused_s: float, current: str | None) -> Procedure[set[str]]:
-        """Return the code versions that have been replaced, and not used for this many seconds."""
+        # Find the code versions that have been replaced, and not used for long enough.
         cutoff = time.time() - unused_s
         yield from self._api.store.check_listable()
         last_uses = yield from self._read_last_uses(cutoff)
-
         superseded = _superseded_versions(last_uses, current)
         unused = {version for version in superseded if last_uses[version] <= cutoff}
 
         # A result that is kept across a change lasts as long as the code that it is kept for.
         kept = KeptChanges((yield from read_kept(self._catalog_keys)).changes)
         lasting = {change.new.version for change in kept.changes} - unused
-        return unused - kept.versions_kept_for(lasting)
+        unused = unused - kept.versions_kept_for(lasting)
+
+        count = yield from self._delete(self._api, self._results_prefix, unused, is_dry=is_dry)
+        if not is_dry:  # Also delete the metadata of those results.
+            yield from self._delete(self._catalog_api, self._catalog_prefix, unused, is_dry=False)
+        return count
 
     def _read_last_uses(self, cutoff: float) -> Procedure[dict[str, float]]:
         """Return the Unix time at which each code version last stored a result or had a hit.
@@ -87,7 +83,12 @@ class Pruning:
             page = yield from scan.encoded_keys()
             self._on_keys(len(page))
 
-            versions_by_key = _keys_of_versions_unused_since(cutoff, page, last_uses)
+            versions_by_key = {}
+            for key in page:
+                key_version = _version_in_key(key)
+                if key_version is not None and last_uses[key_version] <= cutoff:
+                    versions_by_key[key] = key_version
+
             times = yield from read_entries(list(versions_by_key), _parse_time_of_use)
             for key, version in versions_by_key.items():
                 last_uses[version] = max(last_uses[version], times[key])
@@ -112,30 +113,11 @@ class Pruning:
             keys = [key for key in page if _version_in_key(key) in versions]
             if is_dry:
                 count += len(keys)
-            else:
-                count += yield from _delete_keys(keys)
+            elif keys:
+                delete = DeleteOp(keys)
+                yield delete
+                count += sum(delete.found)
         return count
-
-
-def _delete_keys(keys: list[bytes]) -> Procedure[int]:
-    """Delete these keys, and return how many of them existed."""
-    if not keys:
-        return 0
-    delete = DeleteOp(keys)
-    yield delete
-    return sum(delete.found)
-
-
-def _keys_of_versions_unused_since(
-    cutoff: float, keys: Iterable[bytes], last_uses: defaultdict[str, float]
-) -> dict[bytes, str]:
-    """Map each key to its code version, leaving out the versions that were used after a time."""
-    versions_by_key = {}
-    for key in keys:
-        version = _version_in_key(key)
-        if version is not None and last_uses[version] <= cutoff:
-            versions_by_key[key] = version
-    return versions_by_key
 
 
 def _superseded_versions(last_uses: Mapping[str, float], current: str | None) -> list[str]:
@@ -149,7 +131,9 @@ def _superseded_versions(last_uses: Mapping[str, float], current: str | None) ->
             If None, the most recently used version of each release counts as current.
     """
     if current is None:
-        latest_by_python = _last_used_version_by_python(last_uses)
+        # A later version overwrites an earlier one for the same release.
+        oldest_first = sorted(last_uses, key=lambda version: last_uses[version])
+        latest_by_python = {python_release_of(version): version for version in oldest_first}
     else:
         latest_by_python = {python_release_of(current): current}
 
@@ -159,13 +143,6 @@ def _superseded_versions(last_uses: Mapping[str, float], current: str | None) ->
         if latest is not None and version != latest:
             superseded.append(version)
     return superseded
-
-
-def _last_used_version_by_python(last_uses: Mapping[str, float]) -> dict[str | None, str]:
-    """Return the most recently used code version for each release of Python."""
-    oldest_first = sorted(last_uses, key=lambda version: last_uses[version])
-    # A later version overwrites an earlier one for the same release.
-    return {python_release_of(version): version for version in oldest_first}
 
 
 def _version_in_key(encoded_key: bytes) -> str | None:
