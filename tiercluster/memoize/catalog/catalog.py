@@ -186,7 +186,14 @@ class Catalog:
         if record.is_sample:
             # Most results of this batch have no record, and listings learn of them only through
             # this entry. So update it, with the highest priority so that it lasts as long as they.
-            entry = CodeVersion(shorten_digests(symbols), _unrecorded_item_results_like(record))
+            digests = shorten_digests(symbols)
+            unrecorded = UnrecordedItemResults(
+                function=record.function,
+                size_bytes=record.size_bytes,
+                stored_at=record.stored_at,
+                used_network_without_ttl=record.used_network_without_ttl,
+            )
+            entry = CodeVersion(digests, unrecorded)
             yield from self._write_version(record, entry, flags | COST, overwrite=True)
         elif symbols and self._version_throttle.allows(record.version):
             # This process has not stored the entry recently. The hashes of a version never change,
@@ -205,7 +212,9 @@ class Catalog:
             keys=[self.keys.symbols(record.version)],
             datas=[serialize_entry(entry)],
             flags=_raw_flags_with_priority_of(flags),
-            ttl=_ttl_of_version_entry(record),
+            # The entry must outlive every record of its version. A record outlives its result by
+            # ``retention_s``, and more records are stored until this entry is next written.
+            ttl=extend_ttl(record.ttl_s, by_s=record.retention_s + REWRITE_INTERVAL_S),
         )
         yield from _try_write(write)
 
@@ -276,23 +285,19 @@ class Catalog:
         Each record is replaced by a marker (tombstone), so that `explain` can later give
         "invalidated" as the reason for a miss.
         """
-        record_keys = yield from self._list_records_to_mark()
-        yield from scans.delete_prefix(self.catalog_api, self.keys.records_prefix, on_keys)
-        yield from self._delete_notes_on_earlier_runs()
-        yield from _write_tombstones(record_keys)
-        self.forget_version()
-
-    def _list_records_to_mark(self) -> Procedure[list[bytes]]:
-        """List the records that get tombstones. Those are optional, so the effort is limited."""
+        # List the records that get tombstones. Those are optional, so the effort is limited.
         try:
             scan = scans.all_keys(self.catalog_api, self.keys.records_prefix, most=MAX_TOMBSTONES)
-            return (yield from with_deadline(self.api.new_deadline(), scan))
+            record_keys = yield from with_deadline(self.api.new_deadline(), scan)
         except TierclusterError:
-            return []
+            record_keys = []
 
-    def _delete_notes_on_earlier_runs(self) -> Procedure[None]:
-        names = (UNCACHED_REASON, BYPASS_THRESHOLD, BYPASS_FORBIDDEN, NAME_OWNER)
-        yield DeleteOp([self.keys.entry(name) for name in names])
+        yield from scans.delete_prefix(self.catalog_api, self.keys.records_prefix, on_keys)
+        notes_on_earlier_runs = (UNCACHED_REASON, BYPASS_THRESHOLD, BYPASS_FORBIDDEN, NAME_OWNER)
+        yield DeleteOp([self.keys.entry(name) for name in notes_on_earlier_runs])
+
+        yield from _write_tombstones(record_keys)
+        self.forget_version()
 
     # --- reading ----------------------------------------------------------------------------------
 
@@ -316,7 +321,13 @@ class Catalog:
         Those other results were computed with different code, globals or files.
         """
         record_key = self.keys.record(result_key)
-        other_keys = yield from self._list_records_for_same_arguments(result_key, limit)
+
+        # Only a default key tells which other records have the same arguments.
+        other_keys: set[bytes] = set()
+        default_key = parse_default_key(encode_key(result_key))
+        if default_key is not None:
+            group = default_key._replace(prefix=self.keys.records_prefix.encode()).group
+            other_keys = set((yield from scans.all_keys(self.catalog_api, group, limit)))
         other_keys.discard(record_key)
 
         entries = yield from read_entries([record_key, *other_keys], _parse_record_or_tombstone)
@@ -328,16 +339,6 @@ class Catalog:
         has_only_tombstones = not records and _TOMBSTONE in entries.values()
         return RelatedRecords(records, is_invalidated=has_own_tombstone or has_only_tombstones)
 
-    def _list_records_for_same_arguments(
-        self, result_key: Key, limit: int
-    ) -> Procedure[set[bytes]]:
-        """Return the keys of the records whose arguments are those of a default key."""
-        default_key = parse_default_key(encode_key(result_key))
-        if default_key is None:
-            return set()
-        record_key = default_key._replace(prefix=self.keys.records_prefix.encode())
-        return set((yield from scans.all_keys(self.catalog_api, record_key.group, limit)))
-
     def read_records_with_same_inputs(
         self, encoded_keys: Sequence[bytes]
     ) -> Procedure[list[Record]]:
@@ -348,20 +349,15 @@ class Catalog:
         record_keys: list[bytes] = []
         for encoded_key in encoded_keys:
             key = ResultKey.parse(encoded_key)
-            if key is not None:
-                record_keys += yield from self._find_record_with_same_inputs(key)
+            if key is None:
+                continue
+
+            # A key is ``arguments:code version:other inputs``, and then one digit (its variant).
+            pattern = b"*:%b:%b?" % (key.version, key.inputs)
+            scan = scans.KeyScan(self.catalog_api, self.keys.records_prefix, match=pattern, limit=1)
+            while not scan.is_done:
+                record_keys += yield from scan.encoded_keys()
         return (yield from read_records(record_keys))
-
-    def _find_record_with_same_inputs(self, key: ResultKey) -> Procedure[list[bytes]]:
-        """Return the key of at most one record with this code and inputs, but any arguments."""
-        # A key is ``arguments:code version:other inputs``, and then one digit (its variant).
-        pattern = b"*:%b:%b?" % (key.version, key.inputs)
-        scan = scans.KeyScan(self.catalog_api, self.keys.records_prefix, match=pattern, limit=1)
-
-        record_keys: list[bytes] = []
-        while not scan.is_done:
-            record_keys += yield from scan.encoded_keys()
-        return record_keys
 
     def read_symbols(self, version: str) -> Procedure[Digests | None]:
         """Return the hashes that `add_version` has stored for a code version, if any."""
@@ -390,25 +386,6 @@ class Catalog:
         return [counts[key] for key in keys]
 
 
-def _unrecorded_item_results_like(record: Record) -> UnrecordedItemResults:
-    """Describe the results of a batch that have no records, given the record of one that has."""
-    return UnrecordedItemResults(
-        function=record.function,
-        size_bytes=record.size_bytes,
-        stored_at=record.stored_at,
-        used_network_without_ttl=record.used_network_without_ttl,
-    )
-
-
-def _ttl_of_version_entry(record: Record) -> float | None:
-    """Return a TTL with which the entry for a code version outlives every record of that version.
-
-    A record outlives its result by ``retention_s``, and more records are stored until the version's
-    entry is next written.
-    """
-    return extend_ttl(record.ttl_s, by_s=record.retention_s + REWRITE_INTERVAL_S)
-
-
 def add_hits(
     keys: CatalogKeys, hits_by_key: Mapping[Key, int], other_hits: int, overhead_s: float
 ) -> Procedure[None]:
@@ -422,36 +399,19 @@ def add_hits(
     """
     costs_s = yield from _read_costs(keys, list(hits_by_key))
     total_hits = sum(hits_by_key.values()) + other_hits
-    avoided_s = _estimate_avoided_time_s(hits_by_key, costs_s, total_hits)
+
+    # A hit whose cost is unknown is assumed to have the average cost of the others.
+    hits_with_known_cost = sum(hits_by_key[key] for key in costs_s)
+    known_cost_s = sum(hits_by_key[key] * cost_s for key, cost_s in costs_s.items())
+    avoided_s = known_cost_s * total_hits / max(hits_with_known_cost, 1)
     saved_us = round((avoided_s - overhead_s) * 1e6)
 
     yield _increment(keys.entry(HIT_COUNT), total_hits)
     yield _increment(keys.entry(TIME_SAVED), saved_us)
 
 
-def _estimate_avoided_time_s(
-    hits_by_key: Mapping[Key, int], costs_s: Mapping[Key, float], total_hits: int
-) -> float:
-    """Estimate how long it would have taken to compute the results of all hits.
-
-    A hit whose cost is unknown is assumed to have the average cost of the others.
-    """
-    hits_with_known_cost = sum(hits_by_key[key] for key in costs_s)
-    known_cost_s = sum(hits_by_key[key] * cost_s for key, cost_s in costs_s.items())
-    return known_cost_s * total_hits / max(hits_with_known_cost, 1)
-
-
 def _read_costs(keys: CatalogKeys, result_keys: Sequence[Key]) -> Procedure[dict[Key, float]]:
     """Return the seconds that these results took to compute, as far as that is known."""
-    costs_s = yield from _read_costs_from_records(keys, result_keys)
-    if result_keys and not costs_s:  # A batched function stores most results without records.
-        return (yield from _read_costs_from_headers(keys, result_keys))
-    return costs_s
-
-
-def _read_costs_from_records(
-    keys: CatalogKeys, result_keys: Sequence[Key]
-) -> Procedure[dict[Key, float]]:
     record_keys = [keys.record(result_key) for result_key in result_keys]
     records = yield from read_entries(record_keys, parse_record)
 
@@ -460,21 +420,15 @@ def _read_costs_from_records(
         record = records[record_key]
         if record is not None:
             costs_s[result_key] = record.cost_s
-    return costs_s
 
-
-def _read_costs_from_headers(
-    keys: CatalogKeys, result_keys: Sequence[Key]
-) -> Procedure[dict[Key, float]]:
-    """Return the costs of results without records, each of which has its cost in its header."""
-    peek = PeekOp(Space(keys.namespace).encode_keys(result_keys), with_heads=True)
-    yield peek
-
-    costs_s = {}
-    for result_key, header in zip(result_keys, peek.heads, strict=True):
-        cost_s = cost_in(header)
-        if cost_s is not None:
-            costs_s[result_key] = cost_s
+    # A batched function stores most results without records, and their costs in their headers.
+    if result_keys and not costs_s:
+        peek = PeekOp(Space(keys.namespace).encode_keys(result_keys), with_heads=True)
+        yield peek
+        for result_key, header in zip(result_keys, peek.heads, strict=True):
+            cost_s = cost_in(header)
+            if cost_s is not None:
+                costs_s[result_key] = cost_s
     return costs_s
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -74,50 +74,32 @@ class Hits:
                 return
             other_writes, self._other_writes = self._other_writes, {}
 
-        from .catalog import add_hits  # noqa: PLC0415
+        from .catalog import add_hits, record_last_uses  # noqa: PLC0415
 
         deadline = monotonic() + timeout_s
 
         # First store which versions of the code were used, in case time runs out. That matters more
         # than the counts, because `prune` deletes the results of versions that seem unused.
-        yield from self._report_versions_in_use(overheads_s.keys(), deadline)
+        keys_by_namespace = defaultdict[bytes, list[bytes]](list)
+        for function, version in overheads_s:
+            if version:  # a function with a custom key has no version
+                keys_by_namespace[function.namespace].append(function.last_use(version))
+
+        # Each namespace gets its own write, because the client's rights may differ between them.
+        for keys in keys_by_namespace.values():
+            yield from _try_until(deadline, record_last_uses(keys, persist=self.persists_uses))
+
         for write in other_writes:
             yield from _try_until(deadline, write())
 
-        overhead_by_function = _sum_by_function(overheads_s)
+        overhead_by_function = defaultdict["CatalogKeys", float](float)
+        for (function, _version), overhead_s in overheads_s.items():
+            overhead_by_function[function] += overhead_s
+
         for function, hits_by_key in pending.items():
             other_hits = hits_by_key.pop(_OTHER_KEYS, 0)
             update = add_hits(function, hits_by_key, other_hits, overhead_by_function[function])
             yield from _try_until(deadline, update)
-
-    def _report_versions_in_use(
-        self, versions: Iterable[_FunctionVersion], deadline: float
-    ) -> Procedure[None]:
-        """Store the current time as the last use of these code versions, ignoring failures."""
-        from .catalog import record_last_uses  # noqa: PLC0415
-
-        # Each namespace gets its own write, because the client's rights may differ between them.
-        for keys in _last_use_keys_by_namespace(versions).values():
-            yield from _try_until(deadline, record_last_uses(keys, persist=self.persists_uses))
-
-
-def _sum_by_function(
-    overheads_s: Mapping[_FunctionVersion, float],
-) -> defaultdict[CatalogKeys, float]:
-    """Add up the times of all code versions of each function."""
-    totals_s = defaultdict["CatalogKeys", float](float)
-    for (function, _version), overhead_s in overheads_s.items():
-        totals_s[function] += overhead_s
-    return totals_s
-
-
-def _last_use_keys_by_namespace(versions: Iterable[_FunctionVersion]) -> dict[bytes, list[bytes]]:
-    """Return the keys of the entries that tell when these code versions were last used."""
-    keys_by_namespace = defaultdict[bytes, list[bytes]](list)
-    for function, version in versions:
-        if version:  # a function with a custom key has no version
-            keys_by_namespace[function.namespace].append(function.last_use(version))
-    return keys_by_namespace
 
 
 def _try_until(deadline: float, write: Procedure[None]) -> Procedure[None]:

@@ -135,46 +135,40 @@ class ListedFunction:
         """
         # A function that has only ever run without the cache has no records, only this entry.
         if self._uncached_key in catalog_keys:
-            yield from self._read_last_uncached_call()
+            entries = yield from read_entries([self._uncached_key], parse_uncached)
+            entry = entries[self._uncached_key]
+            if entry is not None:
+                self._last_uncached_call = entry
+                self._learn_name(entry)
 
         self._has_kept_changes |= self.catalog_prefix + KEPT_CHANGES.encode() in catalog_keys
 
         keys_by_version = self._group_record_keys_by_version(catalog_keys)
         self._seen_versions.update(keys_by_version)
 
-        yield from self._read_one_record_per_version(keys_by_version)
-        yield from self._find_versions_without_records(catalog_keys)
-        yield from self._read_records_until_named(catalog_keys)
-        return keys_by_version
-
-    def _read_records_until_named(self, catalog_keys: Sequence[bytes]) -> Procedure[None]:
-        """Keep reading for the function's name, if the records so far were deleted or damaged."""
-        for batch in in_batches(catalog_keys):
-            if self.name:
-                return
-            yield from self._read_records(batch)  # sets `name` if one of them is valid
-
-    def _read_one_record_per_version(
-        self, keys_by_version: Mapping[str, Sequence[bytes]]
-    ) -> Procedure[None]:
-        """Read a record of each version, for the function's name and whether it has used ``key=``.
-
-        A version is skipped if it is already known to have default keys.
-        """
+        # Read a record of each version, for the function's name and whether it has used ``key=``.
         unread_versions = keys_by_version.keys() - self._default_key_versions
         first_keys = [keys_by_version[version][0] for version in unread_versions]
         yield from self._read_records(first_keys)
 
-    def _find_versions_without_records(self, catalog_keys: Sequence[bytes]) -> Procedure[None]:
-        """Find the versions of a batched function that have stored results, but no records.
-
-        Only the catalog's entry for the version itself shows that such results exist.
-        """
+        # A version of a batched function may have stored results, but no records. Only the entry
+        # for the version itself shows that, and the results must be found by their keys.
         version_keys = _keys_starting_with(self._versions_prefix, catalog_keys)
         known_versions = self._default_key_versions
         unknown_keys = [key for key in version_keys if version_of_entry(key) not in known_versions]
         for synthetic_record in (yield from read_synthetic_records(unknown_keys)):
-            self._remember_synthetic_record(synthetic_record)
+            self._learn_name(synthetic_record)
+            self._seen_versions.add(synthetic_record.version)
+            self._default_key_versions.add(synthetic_record.version)
+            self._batched_versions.add(synthetic_record.version)
+            self._newest_records.setdefault(synthetic_record.version, synthetic_record)
+
+        # Keep reading for the function's name, if the records so far were deleted or damaged.
+        for batch in in_batches(catalog_keys):
+            if self.name:
+                break
+            yield from self._read_records(batch)  # sets `name` if one of them is valid
+        return keys_by_version
 
     def count_results(self, catalog_keys: Sequence[bytes]) -> Procedure[None]:
         """Add the number and size of the results behind these catalog keys to the totals.
@@ -183,28 +177,17 @@ class ListedFunction:
         """
         keys_by_version = yield from self.identify(catalog_keys)
         for version, record_keys in keys_by_version.items():
-            yield from self._count_results_of_version(version, record_keys)
-
-    def _count_results_of_version(
-        self, version: str, record_keys: Sequence[bytes]
-    ) -> Procedure[None]:
-        """Count one code version's results, in the cheapest way for how it was decorated.
-
-        That is decided for each batch, since reading records may be what first reveals it.
-        """
-        for batch in in_batches(record_keys):
-            if version in self._batched_versions:
-                return  # Most of its results have no record, so `count_item_results` counts them.
-            if version in self._default_key_versions:
-                yield from self._count_default_key_results(version, batch)
-            else:
-                yield from self._count_custom_key_results(batch)
-
-    def _count_custom_key_results(self, record_keys: Sequence[bytes]) -> Procedure[None]:
-        """Count the results of a function with ``key=``, whose keys only their records tell."""
-        records = yield from self._read_records(record_keys)
-        stored_records = yield from filter_stored(self.api, records)
-        self._add_to_totals(stored_records)
+            # The cheapest way to count depends on how the version was decorated. That is decided
+            # for each batch, since reading records may be what first reveals it.
+            for batch in in_batches(record_keys):
+                if version in self._batched_versions:
+                    break  # Most of its results have no record; `count_item_results` counts them.
+                if version in self._default_key_versions:
+                    yield from self._count_default_key_results(version, batch)
+                else:  # With ``key=``, only the records tell the keys of the results.
+                    records = yield from self._read_records(batch)
+                    stored_records = yield from filter_stored(self.api, records)
+                    self._add_to_totals(stored_records)
 
     def count_item_results(self) -> Procedure[None]:
         """Count the item results of a batched function by their keys, as most have no record.
@@ -218,17 +201,13 @@ class ListedFunction:
         scan = scans.KeyScan(self.api, default_key_prefix, match=None, limit=None)
         while not scan.is_done:
             page = yield from scan.encoded_keys()
-            yield from self._add_item_results_to_totals(page)
-
-    def _add_item_results_to_totals(self, result_keys: Sequence[bytes]) -> Procedure[None]:
-        """Count the valid results under these keys that a batched version has stored."""
-        item_results = yield from peek_stored_results(self.api, result_keys)
-        for item_result in item_results:
-            version = code_version_in(item_result.encoded_key)
-            if version in self._batched_versions and not item_result.is_invalidated:
-                self._result_count += 1
-                self._bytes_by_version[version] += item_result.size_bytes or self.typical_bytes
-                self._saved_bytes += item_result.saved_bytes
+            item_results = yield from peek_stored_results(self.api, page)
+            for item_result in item_results:
+                version = code_version_in(item_result.encoded_key)
+                if version in self._batched_versions and not item_result.is_invalidated:
+                    self._result_count += 1
+                    self._bytes_by_version[version] += item_result.size_bytes or self.typical_bytes
+                    self._saved_bytes += item_result.saved_bytes
 
     def find_newest_records(
         self, catalog_keys: Sequence[bytes], versions: Collection[str]
@@ -307,27 +286,12 @@ class ListedFunction:
             self.name = entry.function
             self.api = api_for(self.api, entry.namespace)
 
-    def _read_last_uncached_call(self) -> Procedure[None]:
-        entries = yield from read_entries([self._uncached_key], parse_uncached)
-        entry = entries[self._uncached_key]
-        if entry is not None:
-            self._last_uncached_call = entry
-            self._learn_name(entry)
-
     def _read_records(self, record_keys: Sequence[bytes]) -> Procedure[list[Record]]:
         """Return the valid records under these keys, and update what is known of the function."""
         records = yield from read_records(record_keys)
         for record in records:
             self._remember_record(record)
         return records
-
-    def _remember_synthetic_record(self, synthetic_record: Record) -> None:
-        """Note a code version of a batched function, whose results must be found by their keys."""
-        self._learn_name(synthetic_record)
-        self._seen_versions.add(synthetic_record.version)
-        self._default_key_versions.add(synthetic_record.version)
-        self._batched_versions.add(synthetic_record.version)
-        self._newest_records.setdefault(synthetic_record.version, synthetic_record)
 
     def _remember_record(self, record: Record) -> None:
         """Take the function's name from a record, and note what it shows about its code version."""
@@ -430,7 +394,7 @@ class Listing:
                     yield from function.identify(catalog_keys)
 
                 key_counts[function.catalog_prefix] += len(catalog_keys)
-                if _is_worth_skipping(function, key_counts[function.catalog_prefix]):
+                if function.name and key_counts[function.catalog_prefix] >= MIN_SKIPPED_KEYS:
                     scan.skip(function.catalog_prefix)
         return self._named_functions()
 
@@ -444,7 +408,11 @@ class Listing:
         """
         scan = self._begin_scan()
         while not scan.is_done:
-            keys = yield from self._read_many_pages(scan)
+            # Collect many keys before they are grouped, as a scan mixes the keys of all functions.
+            keys: list[bytes] = []
+            while not scan.is_done and len(keys) < MAX_BUFFERED_KEYS:
+                keys += yield from self._read_page(scan)
+
             for function, catalog_keys in self._group_by_function(keys):
                 yield from visit(function, catalog_keys)
         return self._named_functions()
@@ -457,13 +425,6 @@ class Listing:
         page = yield from scan.encoded_keys()
         self._on_keys(len(page))
         return page
-
-    def _read_many_pages(self, scan: scans.KeyScan) -> Procedure[list[bytes]]:
-        """Collect many keys before they are grouped, as a scan mixes the keys of all functions."""
-        keys: list[bytes] = []
-        while not scan.is_done and len(keys) < MAX_BUFFERED_KEYS:
-            keys += yield from self._read_page(scan)
-        return keys
 
     def _named_functions(self) -> list[ListedFunction]:
         return [function for function in self._functions.values() if function.name]
@@ -526,14 +487,6 @@ class Listing:
                     continue
                 self._functions[prefix] = ListedFunction(self._api, prefix)
             yield self._functions[prefix], function_keys
-
-
-def _is_worth_skipping(function: ListedFunction, key_count: int) -> bool:
-    """Return whether a scan for names should skip the remaining keys of this function.
-
-    A scan can skip only a few prefixes, so that is saved for the functions with many entries.
-    """
-    return bool(function.name) and key_count >= MIN_SKIPPED_KEYS
 
 
 def matches_name(full_name: str, name: str) -> bool:

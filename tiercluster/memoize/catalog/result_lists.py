@@ -34,7 +34,21 @@ def list_results(
         current_version: The version of the function's code, if the caller knows it.
         on_keys: Called with the number of keys in each step, to show progress.
     """
-    all_records, stored_records = yield from _read_catalog(catalog, on_keys)
+    # Read all records of the function, and find those whose results still exist.
+    catalog_keys = yield from scans.all_keys(catalog.catalog_api, catalog.keys.prefix)
+    records_prefix = catalog.catalog_api.space.starting_with(catalog.keys.records_prefix)
+    record_keys = [key for key in catalog_keys if key.startswith(records_prefix)]
+
+    # A batched function may have stored results, but no records at all. So begin with one made-up
+    # record for each code version that has such results.
+    all_records = yield from read_synthetic_records(catalog_keys)
+
+    stored_records: list[StoredRecord] = []
+    for batch in in_batches(record_keys):
+        records = yield from read_records(batch)
+        all_records += records
+        stored_records += yield from filter_stored(catalog.api, records)
+        on_keys(len(batch))
 
     # Most results of a batched function have no record, and must be found by their keys.
     is_batched = any(record.is_item_result for record in all_records)
@@ -56,27 +70,6 @@ def list_results(
             result = replace(result, kept_across=names)
         results.append(result)
     return results
-
-
-def _read_catalog(
-    catalog: Catalog, on_keys: OnKeys
-) -> Procedure[tuple[list[Record], list[StoredRecord]]]:
-    """Return all records of a function, and those among them whose results still exist."""
-    catalog_keys = yield from scans.all_keys(catalog.catalog_api, catalog.keys.prefix)
-    records_prefix = catalog.catalog_api.space.starting_with(catalog.keys.records_prefix)
-    record_keys = [key for key in catalog_keys if key.startswith(records_prefix)]
-
-    # A batched function may have stored results, but no records at all. So begin with one made-up
-    # record for each code version that has such results.
-    all_records = yield from read_synthetic_records(catalog_keys)
-
-    stored_records: list[StoredRecord] = []
-    for batch in in_batches(record_keys):
-        records = yield from read_records(batch)
-        all_records += records
-        stored_records += yield from filter_stored(catalog.api, records)
-        on_keys(len(batch))
-    return all_records, stored_records
 
 
 def _describe_for_user(stored: StoredRecord, current_code_versions: Container[str]) -> CachedResult:
@@ -109,7 +102,11 @@ def _make_up_missing_records(
     """
     oldest_first = sorted(all_records, key=lambda record: record.stored_at)
     newest_by_version = {record.version: record for record in oldest_first}
-    unrecorded_keys = yield from _find_keys_without_record(catalog, stored_records)
+
+    recorded_keys = {catalog.api.space.encode_key(record.key) for record, _ in stored_records}
+    default_key_prefix = catalog.result_prefix + "{"  # the hash of the arguments follows
+    all_keys = yield from scans.all_keys(catalog.api, default_key_prefix)
+    unrecorded_keys = [key for key in all_keys if key not in recorded_keys]
 
     made_up_records: list[StoredRecord] = []
     for batch in in_batches(unrecorded_keys):
@@ -142,13 +139,3 @@ def _copy_records_for(
         )
         records.append(StoredRecord(record, result.saved_bytes))
     return records
-
-
-def _find_keys_without_record(
-    catalog: Catalog, stored_records: Sequence[StoredRecord]
-) -> Procedure[list[bytes]]:
-    """Return the encoded default keys of a function that none of these records describes."""
-    recorded_keys = {catalog.api.space.encode_key(record.key) for record, _ in stored_records}
-    default_key_prefix = catalog.result_prefix + "{"  # the hash of the arguments follows
-    all_keys = yield from scans.all_keys(catalog.api, default_key_prefix)
-    return [key for key in all_keys if key not in recorded_keys]

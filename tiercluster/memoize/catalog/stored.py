@@ -114,19 +114,6 @@ def find_invalidated(api: Api, headers: Iterable[bytes]) -> Procedure[set[bytes]
     A header lists the value's tags, each with the random token that the tag had when the value was
     stored. Invalidating a tag changes its token.
     """
-    headers_by_tokens, damaged_headers = _group_by_tag_tokens(headers)
-    all_tags = {tag for stored_tokens in headers_by_tokens for tag, _ in stored_tokens}
-    current_tokens = yield from _read_tag_tokens(api, list(all_tags))
-
-    outdated_headers: set[bytes] = set()
-    for stored_tokens, their_headers in headers_by_tokens.items():
-        if any(token != current_tokens[tag] for tag, token in stored_tokens):
-            outdated_headers.update(their_headers)
-    return damaged_headers | outdated_headers
-
-
-def _group_by_tag_tokens(headers: Iterable[bytes]) -> tuple[dict[Tokens, list[bytes]], set[bytes]]:
-    """Return the headers grouped by the tags and tokens that they list, and the damaged headers."""
     headers_by_tokens = defaultdict[Tokens, list[bytes]](list)
     damaged_headers = set()
     nonempty_headers = set(headers) - {b""}  # A value without a header has no tags.
@@ -137,13 +124,18 @@ def _group_by_tag_tokens(headers: Iterable[bytes]) -> tuple[dict[Tokens, list[by
             damaged_headers.add(header)
         else:
             headers_by_tokens[stored_tokens].append(header)
-    return headers_by_tokens, damaged_headers
 
-
-def _read_tag_tokens(api: Api, tags: Sequence[bytes]) -> Procedure[dict[bytes, bytes | None]]:
+    all_tags = {tag for stored_tokens in headers_by_tokens for tag, _ in stored_tokens}
+    tags = list(all_tags)
     token_keys = api.tags.encode_keys(tags)
     tokens = yield from read_entries(token_keys, _parse_tag_token)
-    return {tag: tokens[key] for tag, key in zip(tags, token_keys, strict=True)}
+    current_tokens = {tag: tokens[key] for tag, key in zip(tags, token_keys, strict=True)}
+
+    outdated_headers: set[bytes] = set()
+    for stored_tokens, their_headers in headers_by_tokens.items():
+        if any(token != current_tokens[tag] for tag, token in stored_tokens):
+            outdated_headers.update(their_headers)
+    return damaged_headers | outdated_headers
 
 
 def peek_results(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[tuple[PeekOp, list[bool]]]:
