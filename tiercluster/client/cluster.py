@@ -29,6 +29,7 @@ from tiercluster.cluster.session.operations import MapOp, NodeOp, fetch_map
 from tiercluster.cluster.session.pool import Pool
 from tiercluster.cluster.session.session import Session
 from tiercluster.common.clock import monotonic
+from tiercluster.common.threads import new_thread
 from tiercluster.common.units import Duration
 from tiercluster.errors import (
     DeadlineExceeded,
@@ -251,7 +252,7 @@ class EventWatcher:
         self._timeout = timeout
         self._callbacks: tuple[Callable[[Event], object], ...] = ()
         self._is_stopped = False
-        self._thread = threading.Thread(target=self._run, name="tiercluster-events", daemon=True)
+        self._thread = new_thread("tiercluster-events", self._run)
 
     def add_callback(self, callback: Callable[[Event], object]) -> None:
         """Register a callback. The first one starts the thread."""

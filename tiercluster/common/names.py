@@ -8,12 +8,12 @@ resolved here again when a connection is lost.
 from __future__ import annotations
 
 import socket
-import threading
 
 from tiercluster.platforms.portable import system
 
 from .addresses import join, split, versions
 from .clock import monotonic
+from .threads import new_thread
 
 AGAIN_S = 0.5  # older results are refreshed
 MAX_NAMES = 4096  # names; above this the cache is cleared
@@ -51,7 +51,7 @@ class Names:
             self._found.clear()
             self._resolved_at.clear()
         self._resolving.add(address)
-        threading.Thread(target=self._look_up, args=(address,), name="names", daemon=True).start()
+        new_thread("names", self._look_up, address).start()
 
     def _look_up(self, address: str) -> None:
         try:

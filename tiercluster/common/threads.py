@@ -64,6 +64,14 @@ system.register_at_fork(after_in_child=_renew)
 system.register_at_fork(after_in_child=_abandon_imports_of_other_threads)
 
 
+def new_thread(name: str, work: Callable[..., None], *arguments: object) -> threading.Thread:
+    """Return a daemon thread, not yet started, even while a user's test mocks `Thread`."""
+    kind = threading.Thread
+    if not isinstance(kind, type):
+        kind = type(threading.main_thread()).__mro__[-2]  # the real class is the last before object
+    return kind(target=work, name=name, args=arguments, daemon=True)
+
+
 def start_helpers(work: Callable[[], None], count: int) -> None:
     """Run ``work`` in up to ``count`` new threads. The caller must not depend on any of them."""
     with suppress(RuntimeError):  # The process may be out of threads, or exiting.
@@ -103,7 +111,7 @@ class OnDemand:
             RuntimeError: No thread can be started.
         """
         if not self.is_running:
-            threading.Thread(None, self._run, self._name, (has_work, work), daemon=True).start()
+            new_thread(self._name, self._run, has_work, work).start()
 
     def join(self, seconds: float) -> None:
         if self._thread is not None and not self.is_here:

@@ -21,6 +21,7 @@ from xxhash import xxh3_64_hexdigest
 
 from tiercluster.common.clock import monotonic
 from tiercluster.common.files import OpenFile
+from tiercluster.common.threads import new_thread
 from tiercluster.platforms import file_locks
 from tiercluster.platforms.clocks import boot_id
 from tiercluster.platforms.machines import host_name, is_own_disk, machine_id
@@ -82,9 +83,7 @@ class HeartbeatMarker(Marker):
         self._stop_signal = threading.Lock()
         self._stop_signal.acquire()
 
-        self._thread = threading.Thread(
-            target=self._renew_until_stopped, name="tiercluster-marker", daemon=True
-        )
+        self._thread = new_thread("tiercluster-marker", self._renew_until_stopped)
         with suppress(RuntimeError):  # Without a thread, the engine replaces the marker in time.
             self._thread.start()
 

@@ -13,6 +13,7 @@ from unittest.mock import patch
 import pytest
 
 from tests.harness.cluster import ClusterUnderTest
+from tests.harness.process import python_output
 from tests.harness.samples import noise
 from tests.harness.stores import StoreUnderTest, cluster_only
 from tiercluster import Client
@@ -119,3 +120,20 @@ def test_a_ticket_does_not_wait_for_the_channels_of_other_async_calls(
         patch.object(upload._OutgoingPart, "send", slow_send),
     ):
         asyncio.run(main())
+
+
+UNDER_A_MOCK = """
+import os, signal, sys, tiercluster
+from unittest import mock
+
+signal.alarm(60)
+value = os.urandom(40_000_000)
+with mock.patch("threading.Thread") as thread, tiercluster.Client(sys.argv[1]) as cache:
+    cache.set("under a mock", value)
+    print(cache.get("under a mock") == value, thread.call_count)
+"""
+
+
+@pytest.mark.linux
+def test_a_mock_of_threads_gets_none_of_ours(cluster_address):
+    assert python_output("-c", UNDER_A_MOCK, cluster_address) == "True 0\n"

@@ -57,7 +57,7 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.protocol.speeds import MIN_SLOW_PERIOD_S
 from tiercluster.cluster.session.operations import KeyIndices, MapOp, NodeOp, check, router_of
 from tiercluster.common.clock import monotonic
-from tiercluster.common.threads import process
+from tiercluster.common.threads import new_thread, process
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 from tiercluster.operations.interface import NotKept, Stalled
 from tiercluster.operations.operations import NEAR, Operation, Path, Patience
@@ -860,7 +860,7 @@ def _run_together(
     inline_jobs = list(jobs[:inline_count])
     threads = []
     for job in jobs[inline_count:]:
-        thread = threading.Thread(target=job.run, name="tiercluster-transfer", daemon=True)
+        thread = new_thread("tiercluster-transfer", job.run)
         try:
             thread.start()
             threads.append(thread)

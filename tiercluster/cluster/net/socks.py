@@ -12,12 +12,12 @@ from __future__ import annotations
 
 import selectors
 import socket
-import threading
 
 from python_socks import ProxyError, ProxyType
 from python_socks.sync import Proxy
 
 from tiercluster.common.addresses import join, split
+from tiercluster.common.threads import new_thread
 from tiercluster.platforms.polling import light_selector
 
 from .stream import READ_BYTES
@@ -47,7 +47,7 @@ class Forwarder:
         self._is_stopped = False
         self._opposite_end: dict[socket.socket, socket.socket] = {}
         self._unsent: dict[socket.socket, bytes] = {}  # pending bytes, by destination
-        threading.Thread(target=self._run, name="tiercluster-proxy", daemon=True).start()
+        new_thread("tiercluster-proxy", self._run).start()
 
     def stop_soon(self) -> None:
         """Tell the thread to end, without waiting for it, so that a finalizer may call this."""
