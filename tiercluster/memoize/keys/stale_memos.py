@@ -53,8 +53,8 @@ def check_memos(
         # The hashes that the inputs had when we first saw them together with this memo.
         # A new or cleared memo starts afresh.
         baseline = _inputs_by_memo.get(memo)
-        is_empty_function = type(memo) is LRU_CACHE_WRAPPER and memo.cache_info().currsize == 0
-        if baseline is None or is_empty_function:
+        is_function = type(memo) is LRU_CACHE_WRAPPER
+        if baseline is None or (is_function and memo.cache_info().currsize == 0):
             baseline = Recent(MAX_FILES)
             _inputs_by_memo[memo] = baseline
 
