@@ -23,6 +23,7 @@ from tiercluster.tiermap import (
     OutcomeCode,
     TierFailed,
     TierMap,
+    TierRecovered,
     apply,
     decode_command,
     decode_delta,
@@ -67,7 +68,7 @@ def check_step(before: MapState, command: Command, after: MapState) -> None:
     check_ring_version(before.map, after.map)
     assert not list(violations(before.map, command, after.map))
     check_events(before, after)
-    check_generations(before.map, after.map)
+    check_generations(before.map, command, after.map)
     check_drain_modes(before.map, after.map)
     check_out_of_sync(before.map, after.map)
     check_displacement(before.map, after.map)
@@ -174,7 +175,10 @@ def check_events(before: MapState, after: MapState) -> None:
     assert moved <= {event.ref for event in new}
 
 
-def check_generations(before: TierMap, after: TierMap) -> None:
+def check_generations(before: TierMap, command: Command, after: TierMap) -> None:
+    kept = set()
+    if isinstance(command, TierRecovered):
+        kept = {(command.ref.node, tier) for tier, _, keep in command.about if keep}
     for ref, record in before.refs():
         now = after.record(ref)
         assert now is not None
@@ -186,7 +190,7 @@ def check_generations(before: TierMap, after: TierMap) -> None:
         if not record.is_readable and now.is_usable and ref.tier is not TIERS[2]:
             # A restored memory tier has a new generation, unless its node proved that it forgot
             # nothing.
-            assert now.generation > record.generation or "kept" in now.reason
+            assert now.generation > record.generation or (ref.node, ref.tier) in kept
 
 
 def check_guard(before: TierMap, command: Command, after: TierMap) -> None:
