@@ -107,7 +107,8 @@ PAGE = (ROOT / "docs" / "integrations/frameworks.md").read_text()
 @pytest.mark.parametrize("module", sorted(set(re.findall(r"tiercluster\.contrib\.(\w+)", PAGE))))
 def test_every_name_in_the_docs_exists(module: str) -> None:
     """A module for each framework, and the class that its settings name."""
-    pytest.importorskip(module)
+    if module != "migration":  # which serves all frameworks
+        pytest.importorskip(module)
     adapter = importlib.import_module(f"tiercluster.contrib.{module}")
     for name in re.findall(rf"tiercluster\.contrib\.{module}(?:\.| import )(\w+)", PAGE):
         assert hasattr(adapter, name)

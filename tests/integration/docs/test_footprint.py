@@ -124,7 +124,9 @@ def test_the_page_lists_the_threads_of_the_client() -> None:
     packages = "procedures", "client", "cluster", "common", "embedded", "memoize", "store"
     paths = [path for name in packages for path in (ROOT / "tiercluster" / name).rglob("*.py")]
     code = "".join(path.read_text("utf-8") for path in paths)
-    assert set(re.findall(r'(?:OnDemand\(|Thread\(\s*.*name=)"(.+?)"', code)) == listed("Threads")
+    assert set(
+        re.findall(r'(?:OnDemand\(|new_thread\(|Thread\(\s*.*name=)"(.+?)"', code)
+    ) == listed("Threads")
 
 
 @pytest.mark.slow
