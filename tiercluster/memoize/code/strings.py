@@ -7,15 +7,16 @@ the two tuples with BUILD_TEMPLATE.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterator, Sequence
 from types import CodeType
 from typing import Any, Final, NamedTuple
 
+from tiercluster.common.patterns import lazy_pattern
+
 from .instructions import Instruction, names_and_arguments, operand_spans, unassigned_parameters
 
 PARAMETER: Final = "\x01"  # precedes a parameter's name in a field of an f-string template
-_FILE_NAME_ENDING = re.compile(r"([._-][\w.-]+)?\.\w+")  # ``.csv``, ``_mask.png``
+_FILE_NAME_ENDING = lazy_pattern(r"([._-][\w.-]+)?\.\w+")  # ``.csv``, ``_mask.png``
 
 
 class _TStringText(NamedTuple):
@@ -222,7 +223,7 @@ def _concatenated_file_name(
     extension.
     """
     last_term = instructions[index - 1].argument
-    if type(last_term) is not str or not _FILE_NAME_ENDING.fullmatch(last_term):
+    if type(last_term) is not str or not _FILE_NAME_ENDING().fullmatch(last_term):
         return None
 
     # ``a + b + c`` means ``(a + b) + c``, so take off the right operands one by one.

@@ -9,7 +9,6 @@ See docs/design/keys.md#arguments.
 from __future__ import annotations
 
 import inspect
-import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import is_dataclass
@@ -18,6 +17,7 @@ from functools import cached_property, lru_cache
 from types import CodeType, FunctionType
 from typing import Any, Final
 
+from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.instructions import SUBSCRIPT, Instruction, instructions_of
 from tiercluster.memoize.code.origins import is_user_code
@@ -30,10 +30,10 @@ from .bookkeeping import is_bookkeeping
 
 MAX_WRAPPERS: Final = 8  # the most decorators around a method that are looked through
 
-_CACHE_NAME = re.compile(r"(?:^|_)(?:cache[ds]?|memos?|memoized)(?:_|$)")
-_PRIVATE_NAME = re.compile("_[^_]")
+_CACHE_NAME = lazy_pattern(r"(?:^|_)(?:cache[ds]?|memos?|memoized)(?:_|$)")
+_PRIVATE_NAME = lazy_pattern("_[^_]")
 _CONSTRUCTORS = ("__init__", "__post_init__", "__setstate__")
-_MUTATING_METHOD = re.compile(
+_MUTATING_METHOD = lazy_pattern(
     r"(partial_)?fit\w*|train|step|update|append|extend|insert|(add|set)\w*"
 )
 
@@ -97,7 +97,7 @@ def _guess_role(cls: type, name: str) -> AttributeRole:
 
     if _is_irrelevant(cls, name):
         return AttributeRole.IRRELEVANT
-    if _CACHE_NAME.search(name):  # such as ``_cache`` or ``memo``
+    if _CACHE_NAME().search(name):  # such as ``_cache`` or ``memo``
         return AttributeRole.MEMO
     if is_user_code(cls) and _is_loaded_by_each_reader(cls, name):
         return AttributeRole.LAZY_VALUE
@@ -313,7 +313,7 @@ def _is_loaded_by_each_reader(cls: type, name: str) -> bool:
 
     # Only private methods may read without checking, since their public callers have checked.
     unchecked_readers = methods_that_read - methods_that_check
-    return all(_PRIVATE_NAME.match(reader.co_name) for reader in unchecked_readers)
+    return all(_PRIVATE_NAME().match(reader.co_name) for reader in unchecked_readers)
 
 
 def _checks_before_loading(method: CodeType, loaders: Sequence[CodeType]) -> bool:
@@ -433,7 +433,7 @@ def _classify_use(
     """
     if use.access is not Access.WRITE:
         path = use.full_attribute_path  # ("_model", "fit") for ``self._model.fit(x)``
-        calls_mutating_method = len(path) > 1 and _MUTATING_METHOD.fullmatch(path[-1])
+        calls_mutating_method = len(path) > 1 and _MUTATING_METHOD().fullmatch(path[-1])
         return _WriteKind.MUTATE if calls_mutating_method else None
 
     name, *parts = use.full_attribute_path

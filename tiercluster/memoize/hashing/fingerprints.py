@@ -19,7 +19,6 @@ from __future__ import annotations
 import io
 import logging
 import os
-import re
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextvars import ContextVar, copy_context
@@ -43,6 +42,7 @@ from typing import Any, Final, NamedTuple
 
 from tiercluster.common.interrupts import raise_wrapped_interrupt
 from tiercluster.common.patching import unpatched
+from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.bugs import call_user_code
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.digests import digest_of
@@ -115,7 +115,7 @@ _INLINE_CONTAINERS = frozenset((tuple, list, dict, set))
 _DICT_TYPES = (dict, OrderedDict, defaultdict)
 _METHOD_DESCRIPTORS = (MethodDescriptorType, WrapperDescriptorType, ClassMethodDescriptorType)
 _TYPE_HINT_MODULES = (*TYPING_MODULES, "types")
-_UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_UUID = lazy_pattern(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 # Classes whose objects report on a computation or schedule it, and do not change its result.
 _INERT_CLASSES = (
     r"logging\.(Logger|LoggerAdapter|Handler)|(structlog|loguru)\..*Logger\w*"
@@ -702,7 +702,7 @@ class Hasher:
         if self._context.owned_by is OwnedBy.LIBRARY:
             self._record_named_files_and_variables(possible_references(items))
         elif self._context.owned_by is OwnedBy.DECORATOR:
-            return [_UUID.sub("", item) if type(item) is str else item for item in items]
+            return [_UUID().sub("", item) if type(item) is str else item for item in items]
         return items
 
     def _record_named_files_and_variables(self, texts: Sequence[str]) -> None:

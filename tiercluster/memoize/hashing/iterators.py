@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import io
-import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, NoReturn
 
+from tiercluster.common.patterns import lazy_pattern
+
 # The methods by which files, cursors and generators hand out their items, or give them up.
-_CONSUMING_METHOD = re.compile(r"(read|fetch|next|iter|send|throw|close|seek|truncate|detach)\w*")
+_CONSUMING_METHOD = lazy_pattern(r"(read|fetch|next|iter|send|throw|close|seek|truncate|detach)\w*")
 _QUERIES = ("readable", "seekable")
 
 
@@ -66,7 +67,7 @@ class _GuardedIterator:
         attribute = getattr(iterator, name)
 
         # A copy or a pickle of an iterator such as `map` shares the source of its items.
-        may_consume = _CONSUMING_METHOD.fullmatch(name.strip("_")) or name.startswith("__reduce")
+        may_consume = _CONSUMING_METHOD().fullmatch(name.strip("_")) or name.startswith("__reduce")
         if may_consume and callable(attribute) and name not in _QUERIES:
             raise ConsumesIterator(iterator)
         return _GuardedIterator(attribute) if _is_iterator(attribute) else attribute

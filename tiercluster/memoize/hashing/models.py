@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from tiercluster.common.clock import IMPORTED_AT_NS
+from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.platforms.paths import os_path
 from tiercluster.platforms.portable import system
@@ -58,10 +59,10 @@ _IMAGE_INTERNALS = ("fp", "_fp", "png", "map", "_decoder", "_im", "_exif")
 _TIFF_TAG_TABLES = ("tag_v2", "tag", "ifd")
 
 # In Protocol Buffers, as ONNX writes it: the length of the name of a file with further weights.
-_WEIGHTS_FILE = re.compile(rb"\n\x08location\x12([\x80-\xff]?[\x00-\x7f])")
+_WEIGHTS_FILE = lazy_pattern(rb"\n\x08location\x12([\x80-\xff]?[\x00-\x7f])")
 # In MessagePack, as Polars writes it: the start of a pickle, and the length of a scanned path.
-_EMBEDDED_PICKLE = re.compile(rb"\x80[\x04\x05]\x95|\xcc\x80[\x04\x05]\xcc\x95")
-_SCANNED_PATH = re.compile(rb"\x81\xa5inner(?:([\xa0-\xbf])|\xd9(.)|\xda(..))", re.S)
+_EMBEDDED_PICKLE = lazy_pattern(rb"\x80[\x04\x05]\x95|\xcc\x80[\x04\x05]\xcc\x95")
+_SCANNED_PATH = lazy_pattern(rb"\x81\xa5inner(?:([\xa0-\xbf])|\xd9(.)|\xda(..))", re.S)
 # In MessagePack, \xa4 starts a string of 4 bytes, and \x81 starts a map with one entry.
 _SCAN_NODE = b"\xa4Scan"
 _SCAN_OF_PATHS = b"\xa7sources\x81\xa5Paths"  # {"sources": {"Paths": ...}}
@@ -350,7 +351,7 @@ def _onnx_file_digests(session: Any) -> Iterator[bytes]:
         model = model_path.read_bytes()
         yield _hash_loaded_file(model_path)
 
-    weights_files = {_weights_file_name(match) for match in _WEIGHTS_FILE.finditer(model)}
+    weights_files = {_weights_file_name(match) for match in _WEIGHTS_FILE().finditer(model)}
     for name in sorted(weights_files):
         yield _hash_loaded_file(model_path.parent / name)
 
@@ -389,7 +390,7 @@ def _polars_expression_state(expression: Any) -> State:
 
 
 def _refuse_python_functions(serialized: bytes) -> None:
-    if _EMBEDDED_PICKLE.search(serialized):
+    if _EMBEDDED_PICKLE().search(serialized):
         raise TypeError("the Python function in a polars expression cannot be inspected")
 
 
@@ -416,7 +417,7 @@ def _scanned_sources(plan: bytes) -> list[str]:
     Raises:
         TypeError: The plan reads something other than local files and in-memory frames.
     """
-    sources = [_scanned_path(match) for match in _SCANNED_PATH.finditer(plan)]
+    sources = [_scanned_path(match) for match in _SCANNED_PATH().finditer(plan)]
 
     # The format is undocumented, so refuse any plan that does not look as expected.
     scan_count = plan.count(_SCAN_NODE)

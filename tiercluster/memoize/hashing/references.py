@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterable
 from typing import Any, Final
 
+from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.file_names import file_names_in
 from tiercluster.memoize.code.origins import is_in_library
 from tiercluster.platforms.paths import os_path
@@ -18,7 +19,7 @@ from tiercluster.platforms.paths import os_path
 MAX_TEXT_CHARS: Final = 4096  # a longer string refers to nothing
 
 # Matches ``${anything`` up to the closing brace, or ``$NAME``.
-_PLACEHOLDER = re.compile(r"\$\{([^}]*)|\$(\w+)")
+_PLACEHOLDER = lazy_pattern(r"\$\{([^}]*)|\$(\w+)")
 
 
 class DataPath(str):
@@ -62,6 +63,6 @@ def variables_in(text: str) -> list[tuple[str, str | None]]:
     For example, ``"${oc.env:RATE}"`` contains the words "oc", "env" and "RATE".
     """
     names = []
-    for in_braces, bare_name in _PLACEHOLDER.findall(text):
+    for in_braces, bare_name in _PLACEHOLDER().findall(text):
         names += re.findall(r"\w+", in_braces or bare_name)
     return [(name, os.environ.get(name)) for name in names]

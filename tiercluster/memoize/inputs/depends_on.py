@@ -5,13 +5,13 @@ from __future__ import annotations
 import glob
 import inspect
 import os
-import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from types import ModuleType
 from typing import Any, NamedTuple
 
+from tiercluster.common.patterns import lazy_pattern
 from tiercluster.errors import Unavailable
 from tiercluster.memoize.bugs import call_user_code
 from tiercluster.memoize.code.libraries import distribution_version, library_version
@@ -21,7 +21,7 @@ from tiercluster.platforms.paths import os_path, slashed
 
 Dependency = str | os.PathLike[str] | Callable[..., Any] | ModuleType
 
-_URL_SECRETS = re.compile(r"(?<=//)[^/]*@|[?#].*")
+_URL_SECRETS = lazy_pattern(r"(?<=//)[^/]*@|[?#].*")
 
 
 class UncheckableInput(Unavailable):
@@ -193,7 +193,7 @@ class DependsOn:
             UncheckableInput: A server cannot be reached, or does not tell the version.
         """
         for url in self._urls:
-            symbol = Symbol(SymbolKind.URL, _URL_SECRETS.sub("", url))
+            symbol = Symbol(SymbolKind.URL, _URL_SECRETS().sub("", url))
             yield symbol, _fetch_version(url, label=symbol)
 
 

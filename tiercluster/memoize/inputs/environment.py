@@ -34,7 +34,7 @@ _SESSION_VARIABLES = frozenset(
     )
 )
 # The standard library reads these for the user's code.
-READ_BY_PYTHON: Final = re.compile(
+READ_BY_PYTHON: Final = lazy_pattern(
     r"HOME|PATH|TZ|LANG(UAGE)?|LC_\w+|COLUMNS|LINES|SSLKEYLOGFILE|REQUEST_METHOD|_?PYTHON\w+"
     r"|SOURCE_DATE_EPOCH|USERPROFILE|PATHEXT|ComSpec"
 )

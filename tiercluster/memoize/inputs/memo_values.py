@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import gc
 import math
-import re
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -27,6 +26,7 @@ from types import FunctionType, MethodType, SimpleNamespace
 from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
+from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import globals_in, is_user_code
@@ -43,7 +43,7 @@ from .value_strings import plain_strings_in
 MAX_ENTRIES: Final = 256  # of one function; with more that could change, no result is stored
 UNHASHABLE: Final = b"unhashable"
 
-_READING_NAME = re.compile(r"open|input|eval|exec|__import__|read\w*|load\w*|glob|iterdir|stat")
+_READING_NAME = lazy_pattern(r"open|input|eval|exec|__import__|read\w*|load\w*|glob|iterdir|stat")
 
 
 @dataclass
@@ -309,7 +309,7 @@ def depends_only_on_arguments(memoized: Any) -> bool:
     # It must neither import a module, nor use a name like ``open`` or ``read_csv``.
     analysis = analyze(function.__code__)
     other_names = analysis.names_read - {function.__name__}
-    if analysis.imports or any(_READING_NAME.fullmatch(name) for name in other_names):
+    if analysis.imports or any(_READING_NAME().fullmatch(name) for name in other_names):
         return False
 
     global_names = {use.name for use in analysis.uses if use.is_global}

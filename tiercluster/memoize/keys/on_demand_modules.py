@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import ast
 import os
-import re
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -22,6 +21,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.libraries import locations_of, read_or_empty
 from tiercluster.memoize.code.origins import MAX_MODULES, file_of, globals_in
@@ -30,11 +30,11 @@ from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs import environment
 from tiercluster.memoize.reach.packages import PackageSources, sources_of
 
-_ASSIGNED_NAME = re.compile(r"(?m)^(\w+) *(?:\[.*\] *|:[^=\n]+)?[-+|]?=(?!=)")
-_ASSIGNMENT = re.compile(r"(?m)^(\w+) *(?::[^=\n]+)?= *(\{[^{}]{1,2000}\}|[^{\[(\n].{0,200}$)")
+_ASSIGNED_NAME = lazy_pattern(r"(?m)^(\w+) *(?:\[.*\] *|:[^=\n]+)?[-+|]?=(?!=)")
+_ASSIGNMENT = lazy_pattern(r"(?m)^(\w+) *(?::[^=\n]+)?= *(\{[^{}]{1,2000}\}|[^{\[(\n].{0,200}$)")
 # Other private variables are mostly counters, and flags that say what has been initialized.
-_SETTING_NAME = re.compile(r"(?i)[a-z]\w*|_\w*(option|config|setting|default|param)\w*")
-_VARIABLE_READ = re.compile(rb"""(?m)^\w+[^\n(]*=.*?(?:environ|getenv)(?:\.get)?[(\[]["'](\w+)""")
+_SETTING_NAME = lazy_pattern(r"(?i)[a-z]\w*|_\w*(option|config|setting|default|param)\w*")
+_VARIABLE_READ = lazy_pattern(rb"""(?m)^\w+[^\n(]*=.*?(?:environ|getenv)(?:\.get)?[(\[]["'](\w+)""")
 
 
 class _Setting(NamedTuple):
@@ -91,9 +91,9 @@ def _settings_of(sources: PackageSources, state: str) -> list[_Setting]:
 
 def _defaults_in(source: str) -> Iterator[tuple[str, Any]]:
     """Yield each setting to which a module assigns a literal, and that it does not assign again."""
-    assignment_counts = Counter(_ASSIGNED_NAME.findall(source))
-    for name, text in _ASSIGNMENT.findall(source):
-        if assignment_counts[name] == 1 and _SETTING_NAME.fullmatch(name):
+    assignment_counts = Counter(_ASSIGNED_NAME().findall(source))
+    for name, text in _ASSIGNMENT().findall(source):
+        if assignment_counts[name] == 1 and _SETTING_NAME().fullmatch(name):
             with suppress(ValueError, SyntaxError, TypeError):  # It is not a literal.
                 yield name, ast.literal_eval(text)
 
@@ -107,5 +107,5 @@ def _variables_read_on_import(package: str, source_digest: bytes) -> list[str]:
             path = Path(location, *module.split(".")[1:])
             source = read_or_empty(f"{path}.py") or read_or_empty(f"{path}/__init__.py")
             if b"environ" in source or b"getenv" in source:  # much quicker than the pattern
-                names.update(map(os.fsdecode, _VARIABLE_READ.findall(source)))
+                names.update(map(os.fsdecode, _VARIABLE_READ().findall(source)))
     return sorted(filter(environment.may_be_setting, names))

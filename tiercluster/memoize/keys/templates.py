@@ -9,6 +9,7 @@ from string import Formatter
 from types import FunctionType
 from typing import Any, NamedTuple
 
+from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.bugs import call_user_code
 from tiercluster.memoize.code.origins import VARIADIC, signature_of
 from tiercluster.memoize.reach.reach import fingerprint
@@ -18,12 +19,12 @@ from tiercluster.values.classes import module_of
 from tiercluster.values.keys import encode_text
 from tiercluster.values.limits import MAX_KEY_BYTES
 
-_ATTRIBUTE_OR_ITEM = re.compile(r"[.\[]")
+_ATTRIBUTE_OR_ITEM = lazy_pattern(r"[.\[]")
 _LITERAL_TYPES = (int, float, bool, type(None))
 # How Python prints the values of those types.
-_LITERAL = re.compile(r"None|True|False|nan|-?(inf|[0-9]+(\.[0-9]+)?(e[-+][0-9]+)?)")
-_NUMPY_SCALAR = re.compile(r"u?int\d+|u?longlong|float(16|32|64)|bool_?|str_")
-_PUNCTUATION = re.compile(r"[^\w%]|_")
+_LITERAL = lazy_pattern(r"None|True|False|nan|-?(inf|[0-9]+(\.[0-9]+)?(e[-+][0-9]+)?)")
+_NUMPY_SCALAR = lazy_pattern(r"u?int\d+|u?longlong|float(16|32|64)|bool_?|str_")
+_PUNCTUATION = lazy_pattern(r"[^\w%]|_")
 
 
 class TemplateBinder:
@@ -86,7 +87,7 @@ def _parameters_named_in(template: str) -> list[str]:
     names = []
     for _text, field, _format_spec, _conversion in pieces:
         if field:
-            name = _ATTRIBUTE_OR_ITEM.split(field, maxsplit=1)[0]
+            name = _ATTRIBUTE_OR_ITEM().split(field, maxsplit=1)[0]
             if name and not name.isdigit():
                 names.append(name)
     return names
@@ -135,7 +136,7 @@ class KeyTemplate(Formatter):
         self._template = template
         self._literals = _split_at_fields(template)  # "user:{id}:v2" gives "user:" and ":v2"
         between_fields = self._literals[1:-1]
-        if not all(_PUNCTUATION.search(text) for text in between_fields):
+        if not all(_PUNCTUATION().search(text) for text in between_fields):
             raise ValueError(
                 f"the template {self._template!r} needs a colon or other punctuation between its "
                 "fields"
@@ -143,9 +144,9 @@ class KeyTemplate(Formatter):
 
         self.head = self._literals[0]
         has_fields = len(self._literals) > 1
-        self.is_recognizable = not has_fields or bool(_PUNCTUATION.search(self.head))
+        self.is_recognizable = not has_fields or bool(_PUNCTUATION().search(self.head))
 
-        punctuation = {":", *_PUNCTUATION.findall("".join(self._literals))}
+        punctuation = {":", *_PUNCTUATION().findall("".join(self._literals))}
         self._separators = "".join(sorted(punctuation))
 
         # Escape the percent sign, the separators and lone surrogates. A lone surrogate would
@@ -190,7 +191,7 @@ class KeyTemplate(Formatter):
         if type(value) is not str:  # its text may be ambiguous, so use a hash ("%h")
             return f"%h{fingerprint(value)}"
 
-        if _LITERAL.fullmatch(value):  # the string "12" must differ from the number 12
+        if _LITERAL().fullmatch(value):  # the string "12" must differ from the number 12
             return "%s" + self._escape(value)
         return self._escape(value)
 
@@ -212,7 +213,7 @@ def _split_at_fields(template: str) -> list[str]:
 def _from_numpy_scalar(value: Any) -> Any:
     """Convert a numpy number, bool or string to the Python value. Return anything else as it is."""
     cls = type(value)
-    if module_of(cls) != "numpy" or not _NUMPY_SCALAR.fullmatch(cls.__name__):
+    if module_of(cls) != "numpy" or not _NUMPY_SCALAR().fullmatch(cls.__name__):
         return value
     if isinstance(value, str):
         return "".join(value)  # ``item()`` would drop trailing NUL characters

@@ -181,7 +181,7 @@ class InputAllowlist:
 
     def _may_read_variable(self, name: str, mentioned_names: set[str]) -> bool:
         """Return whether our code, Python or a library might read an environment variable."""
-        if name.upper() in mentioned_names or environment.READ_BY_PYTHON.fullmatch(name):
+        if name.upper() in mentioned_names or environment.READ_BY_PYTHON().fullmatch(name):
             return True
         return self._is_api_client_setting(name) or self._is_unset_library_setting(name)
 

@@ -58,7 +58,7 @@ _RETURN_DATA = (
     "without the request, session or client"
 )
 _PATH_CHARACTERS = lazy_pattern(rf"[\w .{re.escape(SEPARATORS)}*+=@,~()-]{{3,}}")
-_ADDRESS = re.compile(r" at 0x[0-9a-f]+")
+_ADDRESS = lazy_pattern(r" at 0x[0-9a-f]+")
 
 
 class _NotStored(CannotWrite, Unlogged):
@@ -150,7 +150,7 @@ class ResultCodec(ValueCodec):
             return self._draft_pickle(value, encoded_key)
         except SerializationError as error:
             # Without memory addresses, the text is the same at each call, and is shown only once.
-            reason = _ADDRESS.sub("", str(error))
+            reason = _ADDRESS().sub("", str(error))
             self._caveats.add(Caveat("returns a result that is not cached: {}", reason))
             raise _NotStored(reason) from error
 

@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 from blake3 import blake3
 
 from tiercluster.common.file_stamps import stamp_of
+from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.libraries import locations_of, read_or_empty
 from tiercluster.memoize.code.origins import (
@@ -46,7 +47,9 @@ MAX_SOURCES: Final = 20_000  # files whose hash is remembered
 
 _IMPORT = r"\b(?:from +[\w.]+ +)?import(?:_module)? *(?:\([^)]*\)|.*)"
 _ASSIGNMENT = r"(?<![\w.])\w+(?:\.\w+|\[[^]\n]*\])+ *=(?!=)|\b(?:setattr|patch|patch\.object)\(.*"
-_SETTINGS = re.compile(r"(?i)(\b|_)(conf|config\w*|settings?|options|defaults|params|state)(\b|_)")
+_SETTINGS = lazy_pattern(
+    r"(?i)(\b|_)(conf|config\w*|settings?|options|defaults|params|state)(\b|_)"
+)
 
 
 def user_package_of(definition: Any) -> str | None:
@@ -276,7 +279,7 @@ class PackageSources:
         imported_by_package = loaded_modules
         if self._package in loaded_modules:
             imported_by_package = loaded_modules[: loaded_modules.index(self._package)]
-        settings_modules = [name for name in loaded_modules if _SETTINGS.search(name)]
+        settings_modules = [name for name in loaded_modules if _SETTINGS().search(name)]
         self.always_loaded_modules |= {*imported_by_package, *settings_modules}
 
         all_modules = {self._module_name_of(file) for file in files}
@@ -346,7 +349,7 @@ class PackageSources:
         if name in self.assigned_names:
             return True
         is_data = not callable(value) and not name.endswith("__")
-        return is_data and _SETTINGS.search(f"{module}.{name}") is not None
+        return is_data and _SETTINGS().search(f"{module}.{name}") is not None
 
 
 def _user_modules_named_by(imports: list[set[str]], modules: Mapping[str, ModuleType]) -> set[str]:

@@ -18,6 +18,7 @@ from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, get_args
 
+from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.bytecode import Import, analyze
 from tiercluster.memoize.code.instructions import MAX_CODES, instructions_of
 from tiercluster.memoize.code.lazy_imports import pending_import_of, read_global
@@ -34,23 +35,23 @@ RANDOM_MODULES: Final = ("random", "numpy.random", "torch")
 
 _NO_MODULE = "None"  # stands in for the module in the full name of a bound method
 
-_DOTTED_NAME = re.compile(r"(?<![\w.])[^\W\d]\w*(?:\.\w+)*")
-_IMPORT_PATH = re.compile(r"[^\W\d]\w*(?:[.:][^\W\d]\w*)+")
-_FORMULA = re.compile(r"[\w.()+*:, ]*[\w)] *~ *[\w(].*|~ +\w.*")
-_TWO_WORDS = re.compile(r"\b(?!(?:and|or|not|in)\b)\w+ +(?!(?:and|or|not|in)\b)\w")
-_LITERAL_TYPE = re.compile(r"\bLiteral\[[^\]]*\]")
+_DOTTED_NAME = lazy_pattern(r"(?<![\w.])[^\W\d]\w*(?:\.\w+)*")
+_IMPORT_PATH = lazy_pattern(r"[^\W\d]\w*(?:[.:][^\W\d]\w*)+")
+_FORMULA = lazy_pattern(r"[\w.()+*:, ]*[\w)] *~ *[\w(].*|~ +\w.*")
+_TWO_WORDS = lazy_pattern(r"\b(?!(?:and|or|not|in)\b)\w+ +(?!(?:and|or|not|in)\b)\w")
+_LITERAL_TYPE = lazy_pattern(r"\bLiteral\[[^\]]*\]")
 
-_SQL_QUERY = re.compile(r"(?is)\s*(?:select|from|with)\s.*")
+_SQL_QUERY = lazy_pattern(r"(?is)\s*(?:select|from|with)\s.*")
 _SQL_TABLE = r'"?\w+"?(?:\s+(?:as\s+)?\w+)?'  # with its alias
-_SQL_TABLE_LIST = re.compile(
+_SQL_TABLE_LIST = lazy_pattern(
     rf'(?i)\b(?:from|join|pivot|summarize)\s+((?:{_SQL_TABLE}\s*,\s*)*"?\w+)'
 )
-_SQL_FIRST_TABLE = re.compile(r"(?i)\b(?:from|join)\s+([^\W\d]\w*)\b(?![.(])")
+_SQL_FIRST_TABLE = lazy_pattern(r"(?i)\b(?:from|join)\s+([^\W\d]\w*)\b(?![.(])")
 # Strings, comments, and the expressions in which "from" does not introduce a table.
-_SQL_WITHOUT_TABLES = re.compile(
+_SQL_WITHOUT_TABLES = lazy_pattern(
     r"(?i)'[^']*'|--.*|\bdistinct\s+from\b|\b(?:extract|trim|substring)\s*\([^()]*"
 )
-_SQL_CREATED_TABLE = re.compile(
+_SQL_CREATED_TABLE = lazy_pattern(
     r"(?i)\b(\w+)(?:\s*\([\w\s,]*\))?\s+as\b|\b(?:table|view|exists)\s+(\w+)"
 )
 _DUCKDB_DEFAULT_CONNECTION = ("duckdb.sql", "duckdb.execute", "duckdb.query")
@@ -116,21 +117,21 @@ def _names_in_filter(text: str) -> list[str]:
 
 def _names_in_expression(text: str) -> list[str]:
     """Return the variables in a string, if it looks like an expression such as "A * 2"."""
-    is_word_or_prose = text.isidentifier() or _TWO_WORDS.search(text)
-    return [] if is_word_or_prose else _DOTTED_NAME.findall(text)
+    is_word_or_prose = text.isidentifier() or _TWO_WORDS().search(text)
+    return [] if is_word_or_prose else _DOTTED_NAME().findall(text)
 
 
 def _tables_in_sql(text: str) -> list[str]:
     """Return the tables in a query such as "select * from sales s, shops"."""
-    table_lists = _SQL_TABLE_LIST.findall(text)  # such as "sales s, shops"
+    table_lists = _SQL_TABLE_LIST().findall(text)  # such as "sales s, shops"
     tables = [table for table_list in table_lists for table in table_list.split(",")]
     return [table.split()[0].strip('"') for table in tables]  # without alias and quotes
 
 
 def _names_in_formula(text: str) -> list[str]:
     """Return the variables in a string, if it is a formula such as "y ~ scaled(x)"."""
-    is_formula = "~" in text and _FORMULA.fullmatch(text)
-    return _DOTTED_NAME.findall(text) if is_formula else []
+    is_formula = "~" in text and _FORMULA().fullmatch(text)
+    return _DOTTED_NAME().findall(text) if is_formula else []
 
 
 def _as_global_uses(dotted_names: Iterable[str]) -> list[Use]:
@@ -157,7 +158,7 @@ def duckdb_tables_read_by(texts: Collection[str], identifiers: Collection[str]) 
     tables_read = {table for text in texts for table in _tables_read_in(text)}
 
     # The pattern has one group for "with sales as ...", and one for "create table sales".
-    matches = [groups for text in texts for groups in _SQL_CREATED_TABLE.findall(text)]
+    matches = [groups for text in texts for groups in _SQL_CREATED_TABLE().findall(text)]
     tables_created = {table for groups in matches for table in groups}
 
     possibly_registered = set(texts)  # any string may be the name in ``register("sales", frame)``
@@ -166,11 +167,11 @@ def duckdb_tables_read_by(texts: Collection[str], identifiers: Collection[str]) 
 
 def _tables_read_in(text: str) -> list[str]:
     """Return the table after each "from" or "join", if a string is an SQL query."""
-    if not _SQL_QUERY.fullmatch(text):
+    if not _SQL_QUERY().fullmatch(text):
         return []
     # Blank out strings, comments and other places where "from" does not name a table.
-    query = _SQL_WITHOUT_TABLES.sub("()", text)
-    return _SQL_FIRST_TABLE.findall(query)
+    query = _SQL_WITHOUT_TABLES().sub("()", text)
+    return _SQL_FIRST_TABLE().findall(query)
 
 
 # --- the libraries that a function uses ---------------------------------------------------------
@@ -258,8 +259,8 @@ def globals_in_quoted_hints(hints: Iterable[Any]) -> list[Use]:
     names = set[str]()
     for hint in hints:
         for text in _quoted_parts_of(hint):
-            without_literals = _LITERAL_TYPE.sub("", text)
-            names.update(_DOTTED_NAME.findall(without_literals))
+            without_literals = _LITERAL_TYPE().sub("", text)
+            names.update(_DOTTED_NAME().findall(without_literals))
     return _as_global_uses(names)
 
 
@@ -390,7 +391,7 @@ def imports_named_in(texts: Iterable[str]) -> Iterator[Import]:
     This searches source files, so that the result does not depend on what has been imported.
     """
     is_in_user_package = cache(is_user_package)  # look for each package only once
-    import_paths = [text for text in texts if _IMPORT_PATH.fullmatch(text)]
+    import_paths = [text for text in texts if _IMPORT_PATH().fullmatch(text)]
 
     for import_path in sorted(import_paths):
         parts = re.split("[.:]", import_path)

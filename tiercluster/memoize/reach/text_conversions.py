@@ -7,7 +7,6 @@ not certain to be a scalar may be a table.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import date, datetime
 from functools import lru_cache
@@ -16,6 +15,7 @@ from pathlib import Path
 from types import CodeType, FunctionType
 from typing import Any
 
+from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.instructions import (
     LOADS,
     MAX_CODES,
@@ -30,7 +30,7 @@ from tiercluster.memoize.hashing.columns import PRIMITIVES
 
 _SCALAR_TYPES = PRIMITIVES | {date, datetime, type(Path())}
 _SCALAR_MAKERS = ("len", "int", "float", "str")
-_NUMERIC_FORMAT = re.compile(r".*[deEfFgG%,]")  # A table raises an error for such a format.
+_NUMERIC_FORMAT = lazy_pattern(r".*[deEfFgG%,]")  # A table raises an error for such a format.
 # These stand between an iterable and its loop, most of them only in a comprehension.
 _LOOP_SETUP = ("GET_ITER", "SWAP", "LOAD_FAST_AND_CLEAR", "MAKE_CELL")
 _EMPTY_CONTAINERS = ("BUILD_LIST", "BUILD_SET", "BUILD_MAP")
@@ -106,7 +106,8 @@ class _Conversions:
         spec = self._instructions[index - 1]
         if spec.name != "LOAD_CONST":
             return False
-        return bool(_NUMERIC_FORMAT.fullmatch(spec.argument)) or self._is_scalar_operand(index - 1)
+        is_numeric_format = bool(_NUMERIC_FORMAT().fullmatch(spec.argument))
+        return is_numeric_format or self._is_scalar_operand(index - 1)
 
     def _is_scalar_operand(self, index: int, pending: Collection[str] = ()) -> bool:
         """Return whether the top of the stack is a scalar when an instruction begins."""
