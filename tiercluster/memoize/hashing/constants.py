@@ -20,7 +20,7 @@ from tiercluster.memoize.symbols import Symbol
 MAX_HELD: Final = 1024  # limits the values kept alive; an older one is hashed like any other
 
 
-@dataclass(eq=False, slots=True)
+@dataclass(eq=False, repr=False, slots=True)
 class Constant:
     """What a `Hasher` has found in a value. Most attributes are explained there.
 

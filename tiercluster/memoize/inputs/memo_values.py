@@ -46,7 +46,7 @@ UNHASHABLE: Final = b"unhashable"
 _READING_NAME = lazy_pattern(r"open|input|eval|exec|__import__|read\w*|load\w*|glob|iterdir|stat")
 
 
-@dataclass
+@dataclass(eq=False, repr=False)
 class _Entry:
     """What is known about one value in a memoized function.
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass, field
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -210,7 +209,6 @@ class Origin(NamedTuple):
 # --- what a walk finds --------------------------------------------------------------------------
 
 
-@dataclass(eq=False)
 class Definitions:
     """The user's functions and classes that were found.
 
@@ -220,11 +218,12 @@ class Definitions:
         memoized_helpers: The functions under `functools.cache`, with the options that apply there.
     """
 
-    functions: list[FunctionType] = field(default_factory=list)
-    classes: list[type] = field(default_factory=list)
-    class_labels: dict[int, str] = field(default_factory=dict)
-    memoized_helpers: dict[Any, Tracking] = field(default_factory=dict)
-    cached_functions: list[Any] = field(default_factory=list)
+    def __init__(self) -> None:
+        self.functions: list[FunctionType] = []
+        self.classes: list[type] = []
+        self.class_labels: dict[int, str] = {}
+        self.memoized_helpers: dict[Any, Tracking] = {}
+        self.cached_functions: list[Any] = []
 
 
 class LibraryUse(NamedTuple):
@@ -246,7 +245,6 @@ class QueryRunner(NamedTuple):
     identifiers: AbstractSet[str]
 
 
-@dataclass(eq=False)
 class Names:
     """The names that occur in the code.
 
@@ -259,13 +257,13 @@ class Names:
         query_runners: The functions that may run queries.
     """
 
-    read: set[str] = field(default_factory=set)
-    possible_attributes: set[str] = field(default_factory=set)
-    identifiers: set[str] = field(default_factory=set)
-    query_runners: list[QueryRunner] = field(default_factory=list)
+    def __init__(self) -> None:
+        self.read: set[str] = set()
+        self.possible_attributes: set[str] = set()
+        self.identifiers: set[str] = set()
+        self.query_runners: list[QueryRunner] = []
 
 
-@dataclass(eq=False)
 class FileHints:
     """The paths and strings that indicate which files the code may read.
 
@@ -278,14 +276,14 @@ class FileHints:
         getters: For each variable, a function that returns the part that the code reads.
     """
 
-    paths: set[str] = field(default_factory=set)
-    module_directories: set[str] = field(default_factory=set)
-    strings: set[str] = field(default_factory=set)
-    variable_strings: set[VariableString] = field(default_factory=set)
-    getters: list[Callable[[], Any]] = field(default_factory=list)
+    def __init__(self) -> None:
+        self.paths: set[str] = set()
+        self.module_directories: set[str] = set()
+        self.strings: set[str] = set()
+        self.variable_strings: set[VariableString] = set()
+        self.getters: list[Callable[[], Any]] = []
 
 
-@dataclass(eq=False)
 class PendingImports:
     """The user's modules that the code may import, and that nothing has imported yet.
 
@@ -298,18 +296,14 @@ class PendingImports:
         lazy_globals: The globals that a ``lazy import`` has yet to give their values.
     """
 
-    modules: set[str] = field(default_factory=set)
-    possibly_in_workers: set[str] = field(default_factory=set)
-    source_files: set[str] = field(default_factory=set)
-    importers: set[str] = field(default_factory=set)
-    lazy_globals: set[VariableId] = field(default_factory=set)
+    def __init__(self) -> None:
+        self.modules: set[str] = set()
+        self.possibly_in_workers: set[str] = set()
+        self.source_files: set[str] = set()
+        self.importers: set[str] = set()
+        self.lazy_globals: set[VariableId] = set()
 
 
-def _sets_by_name() -> defaultdict[str, set[str]]:
-    return defaultdict(set)
-
-
-@dataclass(eq=False)
 class Writes:
     """The variables that the code may change, and the changes that it was seen to make.
 
@@ -322,14 +316,14 @@ class Writes:
         loads: What the code has loaded on first use, and the key therefore leaves out.
     """
 
-    functions_changing: defaultdict[str, set[str]] = field(default_factory=_sets_by_name)
-    functions_assigning: defaultdict[str, set[str]] = field(default_factory=_sets_by_name)
-    altered_globals: set[str] = field(default_factory=set)
-    changes: list[HarmlessChange] = field(default_factory=list)
-    loads: list[LazyLoad] = field(default_factory=list)
+    def __init__(self) -> None:
+        self.functions_changing: defaultdict[str, set[str]] = defaultdict(set)
+        self.functions_assigning: defaultdict[str, set[str]] = defaultdict(set)
+        self.altered_globals: set[str] = set()
+        self.changes: list[HarmlessChange] = []
+        self.loads: list[LazyLoad] = []
 
 
-@dataclass(eq=False)
 class Unhashed:
     """The things that the code reads, and that could not be hashed.
 
@@ -342,9 +336,10 @@ class Unhashed:
             that use such a default run uncached.
     """
 
-    hidden_inputs: list[HiddenInput] = field(default_factory=list)
-    computed_imports: list[HiddenInput] = field(default_factory=list)
-    defaults: set[str] = field(default_factory=set)
+    def __init__(self) -> None:
+        self.hidden_inputs: list[HiddenInput] = []
+        self.computed_imports: list[HiddenInput] = []
+        self.defaults: set[str] = set()
 
 
 class Findings:

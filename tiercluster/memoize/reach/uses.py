@@ -7,7 +7,6 @@ import os
 import sys
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
@@ -241,7 +240,6 @@ def log_parameters(function: Any) -> frozenset[str]:
 # --- the state of a library's decorator ---------------------------------------------------------
 
 
-@dataclass
 class WrittenParts:
     """The parts of one variable that a function may change.
 
@@ -250,8 +248,9 @@ class WrittenParts:
         attributes: The attributes that it changes.
     """
 
-    is_whole: bool = False
-    attributes: set[str] = field(default_factory=set)
+    def __init__(self, *, is_whole: bool = False) -> None:
+        self.is_whole = is_whole
+        self.attributes: set[str] = set()
 
     def add(self, use: Use) -> None:
         """Record the part that a use changes, such as "calls" for ``stats.calls += 1``."""

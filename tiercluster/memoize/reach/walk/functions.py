@@ -52,7 +52,7 @@ from .variables import VariableCollector
 _CODE_NOT_HASHED = False  # takes the place of the hash of a library's code in a description
 
 
-@dataclass(kw_only=True)
+@dataclass(kw_only=True, eq=False, repr=False)
 class FunctionAnalyzer:
     """Adds the parts of functions to the findings of a walk.
 

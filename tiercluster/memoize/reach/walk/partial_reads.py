@@ -7,7 +7,6 @@ that has been found so far is analyzed.
 from __future__ import annotations
 
 from collections import defaultdict
-from dataclasses import dataclass
 from typing import Any
 
 from tiercluster.memoize.code.variable_uses import LookupChain, Use
@@ -20,7 +19,6 @@ from .state import WalkState
 from .variables import VariableCollector
 
 
-@dataclass
 class _PartialRead:
     """One use of a variable that reads only some of it.
 
@@ -29,9 +27,10 @@ class _PartialRead:
         hashed_chains: The chains by which the variable was last hashed for this use.
     """
 
-    variable: VariableRef
-    lookup_chain: LookupChain
-    hashed_chains: frozenset[LookupChain] | None = None
+    def __init__(self, variable: VariableRef, lookup_chain: LookupChain) -> None:
+        self.variable = variable
+        self.lookup_chain = lookup_chain
+        self.hashed_chains: frozenset[LookupChain] | None = None
 
 
 class PartialReads:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass, field
 from types import FunctionType
 
 from tiercluster.memoize.code.bytecode import analyze
@@ -25,15 +24,17 @@ from .references import ReferenceResolver
 from .state import WalkState
 
 
-@dataclass
 class _FunctionStrings:
     """A function's strings, and the globals in them that have already been added to the key."""
 
-    symbol: Symbol
-    function: FunctionType
-    strings: set[str]
-    context: Context
-    added_uses: set[Use] = field(default_factory=set)
+    def __init__(
+        self, symbol: Symbol, function: FunctionType, strings: set[str], context: Context
+    ) -> None:
+        self.symbol = symbol
+        self.function = function
+        self.strings = strings
+        self.context = context
+        self.added_uses: set[Use] = set()
 
 
 class QueryStrings:
