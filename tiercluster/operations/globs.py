@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 
+from tiercluster.common.patterns import lazy_pattern
 from tiercluster.errors import InvalidKey
 from tiercluster.values.keys import Key, decode_text, encode_key
 
-_TOKEN = re.compile(
+_TOKEN = lazy_pattern(
     r"(?P<star>\*+)"
     r"|(?P<any_char>\?)"
     r"|\[(?P<negation>\^?)(?P<set>(?:\\.|[^\]\\])+)\]"
@@ -35,7 +36,7 @@ class Pattern:
             InvalidKey: The pattern is not a valid key, or has an unclosed ``[``.
         """
         text = decode_text(encode_key(pattern))
-        tokens = list(_TOKEN.finditer(text))
+        tokens = list(_TOKEN().finditer(text))
         # A `[` is parsed as an ordinary character only if it neither begins a set nor is escaped.
         if any(token["char"] == "[" for token in tokens):
             raise InvalidKey(f"unclosed [ in the pattern {text!r}; escape it as \\[")
@@ -70,7 +71,7 @@ def compile_glob(glob: str, separators: str = "") -> re.Pattern[str]:
         separators: Characters that a star must not match, like ``/`` in the globs of a shell.
     """
     segments = [""]  # the regular expressions for the text between the stars
-    for token in _TOKEN.finditer(glob):
+    for token in _TOKEN().finditer(glob):
         if token["star"]:
             segments.append("")
         else:

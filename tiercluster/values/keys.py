@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 
+from tiercluster.common.patterns import lazy_pattern
 from tiercluster.errors import InvalidKey
 
 from .limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES
@@ -122,7 +122,7 @@ def scope_prefix(namespace: bytes) -> str:
     return f"{namespace.hex()}:"
 
 
-_SCOPE_PREFIX = re.compile(rb"((?:[0-9a-f]{2}){0,%d}):" % MAX_USER_NAMESPACE_BYTES)
+_SCOPE_PREFIX = lazy_pattern(rb"((?:[0-9a-f]{2}){0,%d}):" % MAX_USER_NAMESPACE_BYTES)
 
 
 def scope_of(prefix: bytes) -> bytes | None:
@@ -139,7 +139,7 @@ def scope_of(prefix: bytes) -> bytes | None:
     # In the catalog and the uploads, each key begins with the user's namespace in hexadecimal.
     # Testing ``name`` would also match the locks and tags of those two, which belong to no user.
     if raw_namespace in (CATALOG, UPLOADS):
-        match = _SCOPE_PREFIX.match(prefix, key_start)
+        match = _SCOPE_PREFIX().match(prefix, key_start)
         if match:
             name = bytes.fromhex(match[1].decode())
 

@@ -25,6 +25,8 @@ from zoneinfo import ZoneInfo
 
 import cbor2
 
+from tiercluster.common.patterns import lazy_pattern
+
 from .allowed import (
     FROZEN_DICT_TYPES,
     MAX_NAME_CHARS,
@@ -247,7 +249,7 @@ def _check_argument_types(arguments: Sequence[Any], signatures: Sequence[tuple[t
         raise ValueError(f"expected parts of the types {expected}, found {actual!s:.100}")
 
 
-_IANA_ZONE_NAME = re.compile(r"[\w+-]+(/[\w+-]+){0,3}", re.ASCII)
+_IANA_ZONE_NAME = lazy_pattern(r"[\w+-]+(/[\w+-]+){0,3}", re.ASCII)
 
 
 def _time_components(moment: datetime | time) -> list[Any]:
@@ -280,7 +282,7 @@ def _zone_components(zone: ZoneInfo) -> list[str]:
 def _checked_zone_name(name: Any) -> str:
     """Validate a time zone's name, which `ZoneInfo` uses to open a file and import packages."""
     text = checked_text(name)
-    if not _IANA_ZONE_NAME.fullmatch(text):
+    if not _IANA_ZONE_NAME().fullmatch(text):
         raise ValueError(f"{text!r:.100} is not the name of an IANA time zone")
     return text
 

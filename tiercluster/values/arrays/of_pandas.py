@@ -8,7 +8,6 @@ table's untrusted metadata. See docs/design/values.md#arrays-and-tables.
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import MAXYEAR, MINYEAR, timedelta, timezone, tzinfo
 from functools import cache, lru_cache, partial
@@ -25,6 +24,7 @@ from pandas._libs.lib import is_string_array
 from pandas.api.extensions import ExtensionArray
 from pandas.tseries.frequencies import to_offset
 
+from tiercluster.common.patterns import lazy_pattern
 from tiercluster.values.allowed import checked_keys, checked_text, code_objects_of, require_type
 from tiercluster.values.classes import (
     MAX_CLASSES,
@@ -72,7 +72,7 @@ TILE_ROWS: Final = 8192
 _PRIMITIVE_KINDS = "biufcmM"
 _PYTZ_CLASSES = ("pytz.tzinfo:BaseTzInfo", "pytz:_FixedOffset")
 _FIXED_LENGTH_OFFSETS = (pandas.offsets.Tick, pandas.offsets.Day)
-_LONG_FREQ_SUFFIX = re.compile(r"[A-Za-z]-\d{3}")
+_LONG_FREQ_SUFFIX = lazy_pattern(r"[A-Za-z]-\d{3}")
 _LOCAL_TIME = attrgetter("day", "hour", "minute", "second", "fold")
 
 # The attributes that pandas itself sets on its objects.
@@ -817,7 +817,7 @@ def _require_safe_freq_name(name: Any) -> Any:
         raise ValueError(
             f"the freq of a pandas index or period is longer than {MAX_FREQ_CHARS} characters"
         )
-    if _LONG_FREQ_SUFFIX.search(name):  # pandas caches each suffix that it has parsed, forever.
+    if _LONG_FREQ_SUFFIX().search(name):  # pandas caches each suffix that it has parsed, forever.
         raise ValueError(f"{name} is not a valid freq for a pandas index or period")
     return name
 
