@@ -1071,13 +1071,15 @@ class CachedCalls:
 
     def _announce_changes(self, missed: Sequence[Call]) -> Procedure[None]:
         """Warn if a change makes calls run again, so that the user can stop a costly run."""
-        if self._history is None or not switches.allows_runs():
+        if not switches.allows_runs():
             return
 
         # An upgrade or a new secret is announced at any cost, since nobody has edited anything.
         refusals = self._trust.explain_refusals(missed)
         upgrades = [refusal for refusal in refusals if refusal.is_upgrade]
-        is_announced = yield from self._history.announce(missed[0], at_any_cost=bool(upgrades))
+        is_announced = False
+        if self._history is not None:  # A function with ``key=`` has none.
+            is_announced = yield from self._history.announce(missed[0], at_any_cost=bool(upgrades))
 
         for refusal in refusals:
             if not (refusal.is_upgrade and is_announced):
