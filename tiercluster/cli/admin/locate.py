@@ -68,8 +68,21 @@ def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json
         slot_statuses = _fetch_slot_statuses(client, slot, placement)
 
     if as_json:
-        print_json(_placement_document(key, placement) | _slot_document(slot, slot_statuses))
+        slot_states = {
+            node: asdict(status) if status else None for node, status in slot_statuses.items()
+        }
+        document = {
+            "key": key,
+            "owner": placement.owner or None,
+            "preference": list(placement.preference),
+            "tiers": {str(tier): placement.tiers.get(str(tier)) for tier in TIERS},
+            "version": placement.version,
+            "slot": slot,
+            "slot_states": slot_states,
+        }
+        print_json(document)
         return
+
     click.echo(styled(_summarize_location(key, item, placement)).plain)
     if item is not None:
         parts = ", split into parts across the cluster's disks" if item.is_large else ""
@@ -80,13 +93,11 @@ def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json
         f"nodes that can own the key, in order of preference: {', '.join(placement.preference)} "
         f"(map version {placement.version})"
     )
-    _print_tables(placement, slot, slot_statuses)
 
-
-def _print_tables(placement: Any, slot: int, slot_statuses: dict[str, SlotStatus | None]) -> None:
-    """Print which tiers store a key, the state of its slot on each node, and what was skipped."""
+    # Show which tiers store the key, the state of its slot on each node, and what was skipped.
     click.echo()
-    print_table(("tier", "stored in"), _tier_rows(placement))
+    tier_rows = [(str(tier), placement.tiers.get(str(tier)) or "none") for tier in TIERS]
+    print_table(("tier", "stored in"), tier_rows)
     if slot_statuses:
         click.echo()
         state_rows = [(node, _describe_states(status)) for node, status in slot_statuses.items()]
@@ -94,7 +105,11 @@ def _print_tables(placement: Any, slot: int, slot_statuses: dict[str, SlotStatus
 
     if placement.hosts or placement.zones:
         click.echo()
-        print_table(("held by", "host", "zone"), _host_and_zone_rows(placement))
+        nodes = (placement.owner, *placement.copies)
+        domain_rows = [
+            (node, placement.hosts.get(node, "-"), placement.zones.get(node, "-")) for node in nodes
+        ]
+        print_table(("held by", "host", "zone"), domain_rows)
 
     if placement.skipped:
         click.echo()
@@ -138,12 +153,6 @@ def _describe_states(status: SlotStatus | None) -> str:
     return "; ".join(problems)
 
 
-def _slot_document(slot: int, statuses: dict[str, SlotStatus | None]) -> dict[str, Any]:
-    """Return the fields of the JSON output that describe the key's slot."""
-    states = {node: asdict(status) if status else None for node, status in statuses.items()}
-    return {"slot": slot, "slot_states": states}
-
-
 def _summarize_location(key: str, item: Description | None, placement: Any) -> str:
     """Say in one line where a key is stored, or where it would be if it existed."""
     copies = ", ".join(placement.copies) or "none"
@@ -151,25 +160,3 @@ def _summarize_location(key: str, item: Description | None, placement: Any) -> s
         owner = placement.owner or "no node"
         return f"{key} does not exist; {owner} would own it; replicas: {copies}"
     return f"{key} is in {item.node}/{item.tier}; replicas: {copies}"
-
-
-def _placement_document(key: str, placement: Any) -> dict[str, Any]:
-    """Return the fields of the JSON output that describe the key's placement."""
-    return {
-        "key": key,
-        "owner": placement.owner or None,
-        "preference": list(placement.preference),
-        "tiers": {str(tier): placement.tiers.get(str(tier)) for tier in TIERS},
-        "version": placement.version,
-    }
-
-
-def _tier_rows(placement: Any) -> list[tuple[str, str]]:
-    return [(str(tier), placement.tiers.get(str(tier)) or "none") for tier in TIERS]
-
-
-def _host_and_zone_rows(placement: Any) -> list[tuple[str, str, str]]:
-    nodes = (placement.owner, *placement.copies)
-    return [
-        (node, placement.hosts.get(node, "-"), placement.zones.get(node, "-")) for node in nodes
-    ]

@@ -154,7 +154,11 @@ def _reasons_to_wait(view: View, *, redundant: bool = False) -> list[str]:
     The nodes' map versions differ briefly after every change, so that reason is given only if there
     is no other.
     """
-    if _is_electing(view):
+    # Just after a change of the Raft voters, the quorum is missing until they elect a leader.
+    tier_map = view.map
+    voters_just_changed = tier_map.voters_since == tier_map.version
+    all_voters_respond = all(voter.id in view.statuses for voter in tier_map.voters)
+    if not view.has_quorum and voters_just_changed and all_voters_respond:
         return ["the new voters have not elected a leader yet"]
 
     pending = causes(awaited(view))
@@ -164,17 +168,6 @@ def _reasons_to_wait(view: View, *, redundant: bool = False) -> list[str]:
     if pending:
         return [finding.text for finding in pending]
     return _single_points_of_failure(view) if redundant else []
-
-
-def _is_electing(view: View) -> bool:
-    """Return whether the quorum seems to be missing only until new Raft voters elect a leader.
-
-    That is so if the latest change of the tier map changed the voters, and all voters respond.
-    """
-    tier_map = view.map
-    voters_just_changed = tier_map.voters_since == tier_map.version
-    all_voters_respond = all(voter.id in view.statuses for voter in tier_map.voters)
-    return not view.has_quorum and voters_just_changed and all_voters_respond
 
 
 def _single_points_of_failure(view: View) -> list[str]:
@@ -204,16 +197,13 @@ def headline(view: View) -> str:
     """
     nodes = view.map.present
     up = sum(node.state is NodeState.UP and node.id in view.statuses for node in nodes)
+    idle = [finding.who for finding in findings(view) if finding.kind in IDLE]
+    idle_note = f", {listed(idle)} not serving" if idle else ""
     return (
         f"cluster {view.map.cluster}   map version {view.version}   "
         f"leader {view.leader or 'none'}   quorum {'yes' if view.has_quorum else 'NO'}   "
-        f"nodes {up}/{len(nodes)} UP{_describe_idle_nodes(view)}"
+        f"nodes {up}/{len(nodes)} UP{idle_note}"
     )
-
-
-def _describe_idle_nodes(view: View) -> str:
-    idle = [finding.who for finding in findings(view) if finding.kind in IDLE]
-    return f", {listed(idle)} not serving" if idle else ""
 
 
 def notes(view: View) -> list[str]:

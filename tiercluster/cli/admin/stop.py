@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -102,46 +101,39 @@ def stop(ctx: click.Context, yes: bool, wait: bool, timeout: float, as_json: boo
         rows = [["-" if cell is None else cell for cell in outcome] for outcome in results]
         print_table(("id", "#saved", "#lost", "note"), rows)
 
+    # Fail if a node that was running has lost entries, or has not reported.
     stopped_ids = {member.id for member in before.up}
-    problems = list(
-        _describe_problems([outcome for outcome in results if outcome.id in stopped_ids])
-    )
+    stopped = [outcome for outcome in results if outcome.id in stopped_ids]
+    problems = []
+    nodes_with_losses = ", ".join(outcome.id for outcome in stopped if outcome.lost)
+    if nodes_with_losses:
+        text = "values that no other node saved are lost; see the node's log for the cause"
+        problems.append(f"not all entries were saved by {nodes_with_losses}: {text}")
+
+    silent_nodes = ", ".join(outcome.id for outcome in stopped if outcome.lost is None)
+    if silent_nodes:
+        text = "it crashed, is unreachable, or is still saving; look for `saved` in its log"
+        problems.append(f"no report from {silent_nodes}: {text}")
+
     if problems:
         raise Stop(Code.FAILED, ". ".join(problems))
 
 
 def _confirm_stop(view: View, *, yes: bool) -> None:
     """Ask before stopping the cluster. Without a terminal, refuse a stop that may lose values."""
-    is_unsafe = _warn_of_failed_disks(view)
+    # Name the failed disks whose values a stop may lose.
+    unsafe = [finding for finding in findings(view) if finding.kind is FindingKind.UNSAFE_STOP]
+    for finding in unsafe:
+        print_note(f"{finding.text}; {finding.advice}")
+
     if yes:
         return
 
     if sys.stdin.isatty():
         nodes = f"all {len(view.map.up)} running nodes of cluster {view.map.cluster}"
         click.confirm(f"Stop {nodes}?", abort=True, err=True)
-    elif is_unsafe:
+    elif unsafe:
         raise Stop(Code.REFUSED, "nothing was stopped; to stop anyway, pass --yes")
-
-
-def _warn_of_failed_disks(view: View) -> bool:
-    """Name the disks that a stop may give up, and return whether there are any."""
-    unsafe = [finding for finding in findings(view) if finding.kind is FindingKind.UNSAFE_STOP]
-    for finding in unsafe:
-        print_note(f"{finding.text}; {finding.advice}")
-    return bool(unsafe)
-
-
-def _describe_problems(results: list[Outcome]) -> Iterator[str]:
-    """Yield error messages about the nodes that lost entries, or that did not report."""
-    nodes_with_losses = ", ".join(outcome.id for outcome in results if outcome.lost)
-    if nodes_with_losses:
-        text = "values that no other node saved are lost; see the node's log for the cause"
-        yield f"not all entries were saved by {nodes_with_losses}: {text}"
-
-    silent_nodes = ", ".join(outcome.id for outcome in results if outcome.lost is None)
-    if silent_nodes:
-        text = "it crashed, is unreachable, or is still saving; look for `saved` in its log"
-        yield f"no report from {silent_nodes}: {text}"
 
 
 def _watch_shutdown(admin: Admin, tier_map: TierMap, version: int, deadline: float) -> TierMap:

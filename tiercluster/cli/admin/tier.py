@@ -204,7 +204,7 @@ def probe(ctx: click.Context, ref: str, as_json: bool) -> None:
         results = []
         for tier_ref in target.refs:
             report = admin.probe(tier_ref.node, str(tier_ref.tier))
-            results.append(_probe_document(report, tier_ref))
+            results.append({"ref": str(tier_ref), "ok": bool(report.get("ok")), **report})
 
     if as_json:
         print_json(results if len(results) > 1 else results[0])
@@ -214,10 +214,6 @@ def probe(ctx: click.Context, ref: str, as_json: bool) -> None:
 
     all_passed = all(result["ok"] for result in results)
     ctx.exit(Code.DONE if all_passed else Code.FAILED)
-
-
-def _probe_document(report: dict[str, Any], ref: TierRef) -> dict[str, Any]:
-    return {"ref": str(ref), "ok": bool(report.get("ok")), **report}
 
 
 def _probe_row(probed: dict[str, Any]) -> tuple[object, ...]:
@@ -248,11 +244,21 @@ def why(ctx: click.Context, ref: str, as_json: bool) -> None:
         explanations = [_explain_tier(tier_map, tier_ref, history) for tier_ref in target.refs]
 
     if as_json:
-        documents = [_explanation_document(explanation) for explanation in explanations]
+        documents = []
+        for explanation in explanations:
+            events = [event_to_json(event) for event in explanation["history"]]
+            documents.append({**explanation, "history": events})
         print_json(documents if len(documents) > 1 else documents[0])
         return
+
     for explanation in explanations:
-        _print_explanation(explanation)
+        for line in _summarize_state(explanation):
+            click.echo(styled(line).plain)
+        if explanation["history"]:
+            click.echo()
+            print_events(explanation["history"])
+        else:
+            click.echo("no decisions recorded")
 
 
 def _explain_tier(tier_map: TierMap, ref: TierRef, history: list[Event]) -> dict[str, Any]:
@@ -271,10 +277,6 @@ def _explain_tier(tier_map: TierMap, ref: TierRef, history: list[Event]) -> dict
         "evidence": dict(record.evidence),
         "history": [event for event in history if event.ref in (str(ref), ref.node)],
     }
-
-
-def _explanation_document(explanation: dict[str, Any]) -> dict[str, Any]:
-    return {**explanation, "history": [event_to_json(event) for event in explanation["history"]]}
 
 
 def _summarize_state(explanation: dict[str, Any]) -> list[str]:
@@ -296,17 +298,6 @@ def _summarize_state(explanation: dict[str, Any]) -> list[str]:
     if unplaced_version:
         lines.append(f"since version {unplaced_version}: other nodes store its values instead")
     return lines
-
-
-def _print_explanation(explanation: dict[str, Any]) -> None:
-    """Print a tier's state, followed by the events that led to it."""
-    for line in _summarize_state(explanation):
-        click.echo(styled(line).plain)
-    if not explanation["history"]:
-        click.echo("no decisions recorded")
-        return
-    click.echo()
-    print_events(explanation["history"])
 
 
 # --- `tier drain --dry-run` -----------------------------------------------------------------------
