@@ -241,7 +241,9 @@ class RootGroup(click.Group):
             print_note(error.format_message())
             return Code.USAGE
         except click.ClickException as error:
-            return _print_error(_format_click_error(error), _exit_code_of_click_error(error))
+            message = _format_click_error(error)
+            code = error.code if isinstance(error, Stop) else Code.USAGE
+            return _print_error(message, code)
         except Exception as error:  # noqa: BLE001 - the last line before the user
             return _report_exception(error)
         finally:
@@ -261,10 +263,6 @@ def _load_local_command(name: str) -> click.Command:
             "only a directory, with no server. To look at one, run `tiercluster status --local`",
         )
     return command
-
-
-def _exit_code_of_click_error(error: click.ClickException) -> int:
-    return error.code if isinstance(error, Stop) else Code.USAGE
 
 
 def _format_click_error(error: click.ClickException) -> str:
@@ -375,7 +373,12 @@ def cli(ctx: click.Context, cluster: str | None) -> None:
       tiercluster status               # in another terminal
       tiercluster tier drain n2/cold --wait
     """
-    _resume_garbage_collection()
+    # The command's module has been imported, so turn the garbage collector back on. Imported
+    # objects live until exit, so they are frozen, and later collections skip them.
+    if not gc.isenabled():
+        gc.freeze()
+        gc.enable()
+
     if ctx.invoked_subcommand != "start":  # `start` first installs its handler for SIGHUP
         accept_reloads()
 
@@ -390,27 +393,15 @@ def cli(ctx: click.Context, cluster: str | None) -> None:
     ctx.obj = invocation.at(cluster, credentials_path)
 
 
-def _resume_garbage_collection() -> None:
-    """Turn the garbage collector back on, after the command's module has been imported.
-
-    Imported objects live until exit, so they are frozen, and later collections skip them.
-    """
-    if not gc.isenabled():
-        gc.freeze()
-        gc.enable()
-
-
-def _trim_variables() -> None:
-    """Trim our environment variables, before click or any command reads them."""
-    for name in [name for name in os.environ if name.startswith(VARIABLE_PREFIX)]:
-        os.environ[name] = read_variable(os.environ, name)
-
-
 def main() -> None:
     """Run the `tiercluster` command, and exit with its code."""
     defer_reloads()
     _open_standard_streams()
     print_unicode()
-    _trim_variables()
+
+    # Trim our environment variables, before click or any command reads them.
+    for name in [name for name in os.environ if name.startswith(VARIABLE_PREFIX)]:
+        os.environ[name] = read_variable(os.environ, name)
+
     gc.disable()  # Collections would slow the imports down. `cli` turns them on again.
     cli(prog_name="tiercluster", windows_expand_args=False)  # "*" in a key names no files
