@@ -250,7 +250,12 @@ def run(cluster: Sequence[NodePlan], *, is_kept: bool) -> int:
     A message says when all nodes are serving. ``is_kept`` means that the data directory outlasts
     the run (--data), so the nodes get as long as they need to save their entries.
     """
-    _check_ports(cluster)
+    for plan in cluster:
+        for where in (plan.listen, plan.http):
+            problem = port_problem(where)
+            if problem:
+                raise Stop(Code.FAILED, f"{where}: {problem} Try another --port")
+
     for plan in cluster:
         # Record the small default size, so that the node does not size itself by the free space.
         with suppress(OSError):  # The node itself reports an unusable directory.
@@ -290,36 +295,18 @@ def _run_until_stopped(nodes: Nodes, cluster: Sequence[NodePlan], is_kept: bool)
     if is_kept:
         _save_sizes(first_node)
 
-    click.echo(_ready_line(cluster))
+    ids = ",".join(plan.id for plan in cluster)
+    seeds = ",".join(plan.listen for plan in cluster)
+    click.echo(f"ready nodes={ids} cluster={seeds} data={cluster[0].data.parent}")
     sys.stdout.flush()
     print_note(f"dashboard: http://{first_node.http}/")
     print_note("data is saved on exit" if is_kept else "data is temporary and is removed on exit")
-    print_note(
-        f"ctrl-c stops the cluster; in another terminal, try {_next_command(first_node.listen)}"
-    )
+
+    listen = first_node.listen
+    export = "" if listen == DEFAULT_CLUSTER else f"export TIERCLUSTER_CLUSTER={listen}; "
+    print_note(f"ctrl-c stops the cluster; in another terminal, try `{export}tiercluster status`")
 
     _watch(nodes, cluster)
-
-
-def _next_command(listen: str) -> str:
-    """Suggest a `status` command, with the cluster's address unless that is the default."""
-    export = "" if listen == DEFAULT_CLUSTER else f"export TIERCLUSTER_CLUSTER={listen}; "
-    return f"`{export}tiercluster status`"
-
-
-def _ready_line(cluster: Sequence[NodePlan]) -> str:
-    ids = ",".join(plan.id for plan in cluster)
-    addresses = ",".join(plan.listen for plan in cluster)
-    return f"ready nodes={ids} cluster={addresses} data={cluster[0].data.parent}"
-
-
-def _check_ports(cluster: Sequence[NodePlan]) -> None:
-    """End the command with an error if a node's client port or HTTP port is unavailable."""
-    for plan in cluster:
-        for where in (plan.listen, plan.http):
-            problem = port_problem(where)
-            if problem:
-                raise Stop(Code.FAILED, f"{where}: {problem} Try another --port")
 
 
 def _watch(nodes: Nodes, cluster: Sequence[NodePlan]) -> None:

@@ -18,7 +18,7 @@ from tiercluster.cli.exit_codes import Code, Stop, drop_output, print_note
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import Location, credentials_flag, replicas_flag
 from tiercluster.common.addresses import port_problem
-from tiercluster.node.memory_budget import MemoryBudget, plan_budget
+from tiercluster.node.memory_budget import plan_budget
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.default_ports import blame_direct_port
 from tiercluster.node.workers.lost_log import rebuild_lost_log
@@ -195,7 +195,16 @@ def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: A
     for problem in preflight.problems(settings):
         raise problem.stop()
 
-    settings = replace(settings, memory=_plan_memory_budget(settings))
+    # Work out what the memory limit of this process leaves for the buffers of each shard.
+    limit = read_memory_limit()
+    budget = plan_budget(
+        limit.limit_bytes if limit else None,
+        hot_bytes=settings.hot.capacity_bytes,
+        warm_bytes=settings.warm.capacity_bytes,
+        shards=shard_count_of(settings),
+    )
+    settings = replace(settings, memory=budget)
+
     machine = open_machine(settings)
     _check_ports(settings)
     with suppress(OSError):  # the node reports what is wrong with its directory
@@ -218,17 +227,6 @@ def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: A
     except StartError as error:
         raise Stop(preflight.code_of(error), str(error)) from error
     ctx.exit(code)
-
-
-def _plan_memory_budget(settings: NodeSettings) -> MemoryBudget:
-    """Return what the memory limit of this process leaves for the buffers of each shard."""
-    limit = read_memory_limit()
-    return plan_budget(
-        limit.limit_bytes if limit else None,
-        hot_bytes=settings.hot.capacity_bytes,
-        warm_bytes=settings.warm.capacity_bytes,
-        shards=shard_count_of(settings),
-    )
 
 
 def _print_ready(effective: Effective, suffix: str, is_voter: bool) -> None:

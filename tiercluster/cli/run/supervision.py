@@ -316,20 +316,23 @@ class Supervision:
             case StopRequested():
                 actions += self._stop()
 
-        if not self.is_stopping:
-            actions += self._start_due_processes(now)
-            actions += self._announce_if_ready()
+        if self.is_stopping:
+            return actions
+
+        # Start each waiting process whose start time has come.
+        for process in self._processes.values():
+            if process.state is _State.WAITING and process.start_at <= now:
+                actions.append(self._start(process, now))
+
+        # Announce that the machine is ready, the first time that all wanted shards serve.
+        if not self._is_ready and all(
+            process.state is _State.SERVING for process in self._wanted_processes()
+        ):
+            self._is_ready = True
+            actions.append(Announce(self._processes[self._layout.settings.id].is_voter))
         return actions
 
     # --- processes ------------------------------------------------------------------------------
-
-    def _start_due_processes(self, now: float) -> list[Action]:
-        """Start each waiting process whose start time has come."""
-        return [
-            self._start(process, now)
-            for process in self._processes.values()
-            if process.state is _State.WAITING and process.start_at <= now
-        ]
 
     def _start(self, process: _Process, now: float) -> Spawn:
         """Mark a shard's process as starting, and return the action that spawns it."""
@@ -402,10 +405,35 @@ class Supervision:
             self._record_failure(Code.USAGE if code == Exit.WRONG_SETTINGS else Code.FAILED, reason)
             return self._stop()
         if code == Exit.DISMISSED and process.has_joined:
-            return self._handle_dismissal(process, reason)
+            line = log(
+                "error",
+                "shard_dismissed",
+                shard=process.node,
+                why=reason,
+                effect="the shard was removed or cannot rejoin the cluster, so it is not restarted",
+            )
+            actions: list[Action] = [line]
 
+            # Shut down if no shard that has joined the cluster remains.
+            kept = (other for other in self._processes.values() if other.has_joined)
+            if all(other.state is _State.GONE for other in kept):
+                self._record_failure(Code.FAILED, reason)
+                actions += self._stop()
+            return actions
+
+        # Schedule a restart, with exponential back-off.
         is_retiring = was_asked_to_stop and code == Exit.TERMINATED
-        _schedule_restart(process, now, is_retiring=is_retiring)
+        if is_retiring:
+            # The shard is needed again only if it turns out not to have handed over its keys.
+            process.backoff_s = MAX_BACKOFF_S
+        elif now - process.started_at >= STEADY_S:
+            process.backoff_s = FIRST_BACKOFF_S
+        else:
+            doubled_s = max(FIRST_BACKOFF_S, 2 * process.backoff_s)
+            process.backoff_s = min(doubled_s, MAX_BACKOFF_S)
+        process.state = _State.WAITING
+        process.start_at = now + process.backoff_s
+
         if was_asked_to_stop:
             return []
         line = log(
@@ -417,22 +445,6 @@ class Supervision:
             effect="the shard's process has ended unexpectedly, and is restarted automatically",
         )
         return [line]
-
-    def _handle_dismissal(self, process: _Process, why: str) -> list[Action]:
-        """Log that a shard will not be restarted, and shut down if no joined shard remains."""
-        line = log(
-            "error",
-            "shard_dismissed",
-            shard=process.node,
-            why=why,
-            effect="the shard was removed or cannot rejoin the cluster, so it is not restarted",
-        )
-        actions: list[Action] = [line]
-        kept = (process for process in self._processes.values() if process.has_joined)
-        if all(other.state is _State.GONE for other in kept):
-            self._record_failure(Code.FAILED, why)
-            actions += self._stop()
-        return actions
 
     def _record_failure(self, code: Code, error: str) -> None:
         if not self.error:
@@ -450,18 +462,14 @@ class Supervision:
                 process.state = _State.STOPPING
             else:
                 process.state = _State.GONE
-        return actions + self._forget_unstarted()
 
-    def _forget_unstarted(self) -> list[Action]:
-        """Remove new shards that never started from the saved record.
-
-        Otherwise a later run with fewer shards would start them, only to retire them.
-        """
+        # Remove new shards that never started from the saved record. Otherwise a later run with
+        # fewer shards would start them, only to retire them.
         unstarted = {
             process.number for process in self._processes.values() if process.start_at == math.inf
         }
         disks = {n: disk for n, disk in self._record.disks.items() if n not in unstarted}
-        return self._update_record(replace(self._record, disks=disks))
+        return actions + self._update_record(replace(self._record, disks=disks))
 
     def _check_health(self) -> list[Action]:
         """Send a round of health checks, and kill the processes that have missed too many.
@@ -494,15 +502,6 @@ class Supervision:
             for process in self._processes.values()
             if not (process.is_left_over or process.state is _State.GONE)
         ]
-
-    def _announce_if_ready(self) -> list[Action]:
-        """Announce that the machine is ready, the first time that all wanted shards serve."""
-        if self._is_ready or any(
-            process.state is not _State.SERVING for process in self._wanted_processes()
-        ):
-            return []
-        self._is_ready = True
-        return [Announce(self._processes[self._layout.settings.id].is_voter)]
 
     # --- the map --------------------------------------------------------------------------------
 
@@ -635,21 +634,6 @@ class Supervision:
         has_changed = record != self._record
         self._record = record
         return [Save(record)] if has_changed else []
-
-
-def _schedule_restart(process: _Process, now: float, *, is_retiring: bool) -> None:
-    """Schedule the restart of a process that has exited, with exponential back-off."""
-    if is_retiring:
-        # The shard is needed again only if it turns out not to have handed over its keys.
-        process.backoff_s = MAX_BACKOFF_S
-    elif now - process.started_at >= STEADY_S:
-        process.backoff_s = FIRST_BACKOFF_S
-    else:
-        doubled_s = max(FIRST_BACKOFF_S, 2 * process.backoff_s)
-        process.backoff_s = min(doubled_s, MAX_BACKOFF_S)
-
-    process.state = _State.WAITING
-    process.start_at = now + process.backoff_s
 
 
 def _remove(member: Member) -> list[Action]:
