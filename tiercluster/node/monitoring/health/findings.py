@@ -434,17 +434,13 @@ def _group_by_machine(view: View, problems: list[Finding]) -> list[_Group]:
             continue
 
         machine = machine_by_node[_node_of(finding.target)]
-        key = _merge_key(machine, finding)
+        advice = None if finding.tier is None else finding.advice.replace(finding.subject, "")
+        key = _MergeKey(finding.kind, machine.members[0].id, finding.tier, advice)
         if key not in groups_by_key:
             groups_by_key[key] = _Group(machine, findings=[])
             groups.append(groups_by_key[key])
         groups_by_key[key].findings.append(finding)
     return groups
-
-
-def _merge_key(machine: Machine, finding: Finding) -> _MergeKey:
-    advice = None if finding.tier is None else finding.advice.replace(finding.subject, "")
-    return _MergeKey(finding.kind, machine.members[0].id, finding.tier, advice)
 
 
 def _merge(machine: Machine, similar: list[Finding]) -> Finding:
@@ -453,7 +449,9 @@ def _merge(machine: Machine, similar: list[Finding]) -> Finding:
     For example, four findings "... is DOWN" become one about "n1 (all 4 shards)". The finding of
     the first affected member supplies the text and the advice.
     """
-    ordered = _in_order_of_members(machine, similar)
+    ordered = [
+        finding for member in machine.members for finding in similar if member.id in finding.nodes
+    ]
     first = ordered[0]
 
     # A finding's target is a member, or one tier of a member.
@@ -478,12 +476,6 @@ def _merge(machine: Machine, similar: list[Finding]) -> Finding:
         merged_targets=targets,
         share=share,
     )
-
-
-def _in_order_of_members(machine: Machine, similar: list[Finding]) -> list[Finding]:
-    return [
-        finding for member in machine.members for finding in similar if member.id in finding.nodes
-    ]
 
 
 def _merged_text(similar: Sequence[Finding], label: str) -> str:
@@ -821,7 +813,18 @@ def _check_member(view: View, member: Member) -> Iterator[Finding]:
     """Run all checks of one member of the tier map, including those of its tiers and replicas."""
     node = member.id
     if member.state is NodeState.DOWN:
-        yield from _check_down_member(view, member)
+        # After the whole cluster was stopped, a restarted member stays DOWN until the others are
+        # back.
+        is_running_again = node in view.statuses
+        if is_running_again and node in view.map.awaited:
+            return  # `_describe_stopped_cluster` says what the member is waiting for.
+
+        summary = f"{node} is DOWN"
+        text = _with_reason(summary, member.reason)
+        advice = "check its log, and start it again with the same --id"
+        if member.votes:
+            advice += f"; if it will not come back: {new_voter_for(view.map, node)}"
+        yield Finding(FindingKind.NODE_DOWN, node, text, advice, summary)
         return
 
     was_asked = node not in view.unasked  # In a large cluster, only some are asked each time.
@@ -847,32 +850,19 @@ def _check_member(view: View, member: Member) -> Iterator[Finding]:
         yield from _check_safe_to_stop(view, member)
 
 
-def _check_down_member(view: View, member: Member) -> Iterator[Finding]:
-    """Report a member that the tier map lists as DOWN.
-
-    After the whole cluster was stopped, a restarted member stays DOWN until the others are back.
-    That is not reported here.
-    """
-    node = member.id
-    is_running_again = node in view.statuses
-    if is_running_again and node in view.map.awaited:
-        return  # `_describe_stopped_cluster` says what the member is waiting for.
-
-    summary = f"{node} is DOWN"
-    text = _with_reason(summary, member.reason)
-    advice = "check its log, and start it again with the same --id"
-    if member.votes:
-        advice += f"; if it will not come back: {new_voter_for(view.map, node)}"
-    yield Finding(FindingKind.NODE_DOWN, node, text, advice, summary)
-
-
 def _check_safe_to_stop(view: View, member: Member) -> Iterator[Finding]:
     """Warn against stopping a member whose failed disk has the only copies of some values.
 
     While the node runs, it remembers which keys have changed since the disk failed, so the rest is
     still usable if the disk comes back. If a stop loses that list, nothing on the disk is trusted.
     """
-    if not _has_last_copies_on_failed_disk(view, member):
+    is_drained = member.tier(Tier.COLD).admin is not AdminState.IN
+    has_disk_failed = not is_drained and not _has_usable_disk(view, member)
+    has_persistent_entries = bool(view.status_of(member.id).count("persistent_entries"))
+    may_have_last_copies = (
+        has_disk_failed and has_persistent_entries and view.map.relies_on_disk(member.id)
+    )
+    if not may_have_last_copies:
         return
 
     node = member.id
@@ -888,14 +878,6 @@ def _check_safe_to_stop(view: View, member: Member) -> Iterator[Finding]:
     elif len(machines(view.map)) > 1:  # The other machines would go on changing keys.
         advice += "; or stop all nodes together, with `tiercluster stop`"
         yield Finding(FindingKind.UNSAFE_RESTART, node, text, advice)
-
-
-def _has_last_copies_on_failed_disk(view: View, member: Member) -> bool:
-    """Return whether a member's disk has failed, and may have values that no working disk has."""
-    is_drained = member.tier(Tier.COLD).admin is not AdminState.IN
-    has_disk_failed = not is_drained and not _has_usable_disk(view, member)
-    has_persistent_entries = bool(view.status_of(member.id).count("persistent_entries"))
-    return has_disk_failed and has_persistent_entries and view.map.relies_on_disk(member.id)
 
 
 def _why_changed_keys_may_not_be_saved(view: View, member: Member) -> str | None:
@@ -1080,19 +1062,14 @@ def _estimate_needed_bytes(node: NodeStatus, reference: NodeStatus) -> int:
         return 0
 
     slot_ratio = node.count("slots_kept") / reference_slots
-    if not _has_clearly_smaller_disk(node, reference, slot_ratio):
+
+    # Disks of similar size evict the same values, so that a value has either all its copies or
+    # none. A node with fewer slots needs a proportionally smaller disk to be as well equipped.
+    comparable_bytes = reference.count("disk_limit_bytes") * min(slot_ratio, 1)
+    is_clearly_smaller = 0 < node.count("disk_limit_bytes") < comparable_bytes / SIMILAR_SIZE
+    if not is_clearly_smaller:
         return 0
     return int(reference.count("persistent_bytes") * slot_ratio)
-
-
-def _has_clearly_smaller_disk(node: NodeStatus, reference: NodeStatus, slot_ratio: float) -> bool:
-    """Return whether a node's disk is smaller than another's by more than the factor SIMILAR_SIZE.
-
-    Disks of similar size evict the same values, so that a value has either all its copies or none.
-    """
-    # A node with fewer slots needs a proportionally smaller disk to be as well equipped.
-    comparable_bytes = reference.count("disk_limit_bytes") * min(slot_ratio, 1)
-    return 0 < node.count("disk_limit_bytes") < comparable_bytes / SIMILAR_SIZE
 
 
 def _describe_values_at_risk(view: View, node: str, count: int) -> Finding:
@@ -1238,7 +1215,9 @@ def _check_tier(ref: TierRef, record: TierRecord, report: TierReport) -> Iterato
     if record.state is TierState.DRAINED:
         return  # `_check_drains` reports this.
 
-    if _is_merely_read_only(record, report):
+    is_failing = record.suspect or report.is_tripped
+    is_read_only = record.is_read_only or report.note is TierNote.READ_ONLY
+    if is_read_only and record.is_readable and not is_failing:
         text = (
             f"{ref} accepts no new values: its disk is read-only; the values on it can still be "
             "read"
@@ -1249,7 +1228,7 @@ def _check_tier(ref: TierRef, record: TierRecord, report: TierReport) -> Iterato
     elif record.state is TierState.RECOVERING:
         text = f"{ref} is RECOVERING: it is being probed"
         yield Finding(FindingKind.TIER_RECOVERING, ref, text, "wait a few seconds")
-    elif record.suspect or report.is_tripped:  # It fails, but is not marked DOWN.
+    elif is_failing:  # It is not marked DOWN, though.
         yield _describe_failing_tier(ref, record)
     else:
         yield from _check_working_tier(ref, report)
@@ -1309,16 +1288,11 @@ def _check_working_tier(ref: TierRef, report: TierReport) -> Iterator[Finding]:
         yield Finding(FindingKind.TIER_LIMITED, ref, text, _CAUSES["no_space"].advice)
 
 
-def _is_merely_read_only(record: TierRecord, report: TierReport) -> bool:
-    """Return whether the map or the node calls the tier read-only, and it has no worse failure."""
-    is_failing = record.suspect or report.is_tripped
-    is_read_only = record.is_read_only or report.note is TierNote.READ_ONLY
-    return is_read_only and record.is_readable and not is_failing
-
-
 def _failure_cause(record: TierRecord) -> _Cause:
     """Look up the explanation and the operator's advice for a tier's failure."""
-    if _was_permission_denied(record):
+    # The evidence has no field for the error code, but Python puts it into every OSError's text.
+    error_code = f"[Errno {EACCES}]"
+    if any(error_code in str(value) for _, value in record.evidence):
         return _PERMISSION_DENIED
 
     kind = _failure_kind(record)
@@ -1351,13 +1325,6 @@ def _failure_kind(record: TierRecord) -> str | None:
         kind, _, _detail = str(evidence["probe"]).partition(":")
         return kind
     return None
-
-
-def _was_permission_denied(record: TierRecord) -> bool:
-    """Return whether the evidence of a tier's failure quotes an OSError with the code EACCES."""
-    # The evidence has no field for the error code, but Python puts it into every OSError's text.
-    error_code = f"[Errno {EACCES}]"
-    return any(error_code in str(value) for _, value in record.evidence)
 
 
 # --- a node, according to its own status ----------------------------------------------------------
@@ -1449,17 +1416,14 @@ def _check_connectivity(view: View, node: str, status: NodeStatus) -> Iterator[F
         yield Finding(FindingKind.CUT_OFF, node, text, advice)
 
 
-def _may_be_waiting_for_election(tier_map: TierMap, status: NodeStatus) -> bool:
-    """Return whether the voters have only just changed, so that a short silence is normal."""
+def _describe_isolation(tier_map: TierMap, node: str, status: NodeStatus) -> str:
+    """Say in what way a node is cut off from the cluster, and whether it still serves requests."""
+    # If the voters have only just changed, a short silence is normal.
     is_changing_voters = bool(tier_map.voter_change.since)
     has_no_map_from_new_voters = 0 < status.version <= tier_map.voters_since
     are_voters_new = is_changing_voters or has_no_map_from_new_voters
-    return are_voters_new and status.map_age_s < ELECTION_S
-
-
-def _describe_isolation(tier_map: TierMap, node: str, status: NodeStatus) -> str:
-    """Say in what way a node is cut off from the cluster, and whether it still serves requests."""
-    if _may_be_waiting_for_election(tier_map, status) and not status.is_in_minority:
+    may_await_election = are_voters_new and status.map_age_s < ELECTION_S
+    if may_await_election and not status.is_in_minority:
         return f"{node} is waiting to hear from the new voters"
 
     symptom = "can reach too few members" if status.hears_quorum else "sees no quorum"
