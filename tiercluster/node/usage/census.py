@@ -157,26 +157,32 @@ class Census(Job):
         age_s = 0.0 if is_up_to_date else now - self._counted_at
         return replace(self._result, age_s=age_s, is_counting=self.is_busy)
 
-    def _discard_if_slots_changed(self, now: float) -> None:
-        """Discard the last result and the count in progress, if this node owns other slots now."""
-        if self._owned_slots == self._store.owned:
-            return
-
-        self._owned_slots = self._store.owned
-        self._next_routine_count_at = now + STABLE_AFTER_S
-        if self._count is not None:
-            # If a caller was waiting for that count, it gets a new one.
-            self._requested = max(self._requested, self._count.requested)
-
-        self._count = None
-        self._result = None
-        self.largest_values = ()
-
     def tick(self, now: float) -> None:
         """Begin a count if one is due, and advance the count in progress by one step."""
-        self._discard_if_slots_changed(now)
+        # If this node owns other slots now, discard the last result and the count in progress.
+        if self._owned_slots != self._store.owned:
+            self._owned_slots = self._store.owned
+            self._next_routine_count_at = now + STABLE_AFTER_S
+            if self._count is not None:
+                # If a caller was waiting for that count, it gets a new one.
+                self._requested = max(self._requested, self._count.requested)
+
+            self._count = None
+            self._result = None
+            self.largest_values = ()
+
         if self._count is None and self._is_count_due(now):
-            self._begin_count(now)
+            # The new count fulfils the pending request, if there is one.
+            self._count = _Count(
+                store=self._store,
+                reads=self._reads,
+                names=self._names,
+                requested=self._requested,
+                store_state=self._store_state,
+                now=now,
+            )
+            self._requested = Requested.NOTHING
+            self._next_step_at = min(self._next_step_at, now + HURRIED_PAUSE_S)
 
         count = self._count
         if count is None or now < self._next_step_at:
@@ -196,23 +202,8 @@ class Census(Job):
             return False
         if self._requested is not Requested.NOTHING:
             return True
-        return now >= self._next_routine_count_at and self._is_outdated
-
-    def _begin_count(self, now: float) -> None:
-        """Start a new pass over the store, which fulfils the pending request if there is one."""
-        self._count = _Count(
-            store=self._store,
-            reads=self._reads,
-            names=self._names,
-            requested=self._requested,
-            store_state=self._store_state,
-            now=now,
-        )
-        self._requested = Requested.NOTHING
-        self._next_step_at = min(self._next_step_at, now + HURRIED_PAUSE_S)
-
-    @property
-    def _is_outdated(self) -> bool:
+        if now < self._next_routine_count_at:
+            return False
         return self._result is None or self._counted_state != self._store_state
 
     def _finish(self, count: _Count) -> None:
@@ -574,9 +565,12 @@ class _Count:
         largest_bytes = BYTES_BY_SIZE_CLASS[max(size_classes)]
         totals.add(entry_count, estimated_bytes, largest_bytes)
 
-        # The index lacks the namespace's name, so an entry must be read later to learn it.
+        # The index lacks the namespace's name, so an entry must be read later to learn it. Choose
+        # the entry that is the cheapest to read.
         if totals.name is None:
-            _offer_name_source(totals, leaf.sizes[sample_position], slot, address)
+            size_class = leaf.sizes[sample_position]
+            if totals.name_source is None or size_class < totals.name_source.size_class:
+                totals.name_source = _NameSource(size_class, NeedsFetch(slot, address))
 
     def _search_for_largest(self, index: PackedIndex, slot: int, leaf: Leaf) -> int:
         """Search one section (a leaf) of an index for values that are among the largest so far.
@@ -642,7 +636,12 @@ class _Count:
         Each key begins with its namespace's name, so reading one entry of each is enough.
         """
         if len(self._totals) > MAX_NAMED:
-            self._merge_small_namespaces()
+            # Stop listing the namespaces that hold only a tiny share of the bytes. With very many
+            # of them, sampling would pick different ones in each count. Each would cost a disk read
+            # for its name, and add a series to the metrics.
+            all_totals = (self._unnamed_totals, *self._totals.values())
+            total_bytes = sum(totals.size_bytes for totals in all_totals)
+            self._merge_all_but_largest(MAX_NAMED, min_bytes=total_bytes / MIN_NAMED_DIVISOR)
 
         locations_to_read = {
             namespace_hash: totals.name_source.location
@@ -664,16 +663,6 @@ class _Count:
             for namespace_hash, totals in self._totals.items()
             if totals.name is not None
         }
-
-    def _merge_small_namespaces(self) -> None:
-        """Stop listing the namespaces that hold only a tiny share of the bytes.
-
-        With very many small namespaces, sampling would pick different ones in each count. Each
-        would cost a disk read for its name, and add a series to the metrics.
-        """
-        all_totals = (self._unnamed_totals, *self._totals.values())
-        total_bytes = sum(totals.size_bytes for totals in all_totals)
-        self._merge_all_but_largest(MAX_NAMED, min_bytes=total_bytes / MIN_NAMED_DIVISOR)
 
     def _read_largest_keys(self) -> Steps:
         """Find out the keys and exact sizes of the largest values, and set `largest_values`.
@@ -733,9 +722,3 @@ def _may_miss_entries(store: EntryStore, slots: Sequence[int]) -> bool:
 
 def _in_batches(keys: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
     return (keys[start : start + BATCH_KEYS] for start in range(0, len(keys), BATCH_KEYS))
-
-
-def _offer_name_source(totals: _Totals, size_class: int, slot: int, address: int) -> None:
-    """Choose this entry to read its namespace's name from, if it is the cheapest to read so far."""
-    if totals.name_source is None or size_class < totals.name_source.size_class:
-        totals.name_source = _NameSource(size_class, NeedsFetch(slot, address))

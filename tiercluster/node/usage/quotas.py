@@ -116,8 +116,22 @@ class Quotas(Job):
         slot_share = slot_count / SLOTS if slot_count else 1
         large_value_factor = self._compute_part_factor(slot_share)
 
+        # Set this node's share of each quota.
         for name, limit_bytes in limits.items():
-            self._set_limit(name, limit_bytes, slot_share, large_value_factor)
+            if name not in self._accounts:
+                self._accounts[name] = Account(name)
+                # Have the store scanned again, for this namespace's internal entries.
+                self._scanned_epoch = None
+
+            account = self._accounts[name]
+            share_bytes = int(limit_bytes * slot_share)
+            new_limits = (limit_bytes, share_bytes, large_value_factor)
+            has_changed = account.resize(new_limits, self._view.applied_at)
+            if has_changed:
+                # Abandon any round that uses the old limits, and make a new one due at once.
+                self._rounds_in_progress.pop(account, None)
+                self._last_rounds[account] = _LastRound(began_at=-inf, store_state=None)
+                self._next_routine_round_at = 0.0
 
     def _compute_part_factor(self, slot_share: float) -> float:
         """Return by what factor this node's share of large values exceeds its share of the slots.
@@ -134,32 +148,6 @@ class Quotas(Job):
 
         factor = len(members_with_disks) / len(members_taking_parts)
         return min(factor, 1 / slot_share)  # No node needs more than the whole quota.
-
-    def _set_limit(
-        self, namespace: bytes, limit_bytes: int, slot_share: float, large_value_factor: float
-    ) -> None:
-        """Set this node's share of a namespace's quota.
-
-        Args:
-            namespace: The namespace's name.
-            limit_bytes: The quota for the whole cluster.
-            slot_share: The fraction of all slots that this node stores.
-            large_value_factor: By what factor its share of the large values exceeds that fraction.
-        """
-        if namespace not in self._accounts:
-            self._accounts[namespace] = Account(namespace)
-            # Have the store scanned again, for this namespace's internal entries.
-            self._scanned_epoch = None
-
-        account = self._accounts[namespace]
-        share_bytes = int(limit_bytes * slot_share)
-        limits = (limit_bytes, share_bytes, large_value_factor)
-        has_changed = account.resize(limits, self._view.applied_at)
-        if has_changed:
-            # Abandon any round that uses the old limits, and make a new one due at once.
-            self._rounds_in_progress.pop(account, None)
-            self._last_rounds[account] = _LastRound(began_at=-inf, store_state=None)
-            self._next_routine_round_at = 0.0
 
     def usages(self) -> tuple[Usage, ...]:
         """Return the limit, use, evictions and refusals of each namespace that has a quota.
@@ -245,7 +233,14 @@ class Quotas(Job):
             return
 
         self._now = now
-        self._advance_internal_scan()
+
+        # Take one step of charging internal entries, starting again when slots have changed.
+        store = self._store
+        are_all_entries_visible = not store.unchecked and not store.ledger_index.unloaded_slots
+        if are_all_entries_visible and self._scanned_epoch != store.epoch:
+            self._internal_scan = self._charge_internal_entries()
+            self._scanned_epoch = store.epoch
+        next(self._internal_scan, None)
 
         # Pause while the disk has enough deletes to catch up on, unless a namespace is growing
         # faster than it is being evicted.
@@ -267,16 +262,6 @@ class Quotas(Job):
 
         if waiting_accounts:
             self._advance_round(waiting_accounts[0], WORK_PER_TURN_US, now)
-
-    def _advance_internal_scan(self) -> None:
-        """Take one step of charging internal entries, starting again when slots have changed."""
-        store = self._store
-        are_all_entries_visible = not store.unchecked and not store.ledger_index.unloaded_slots
-        if are_all_entries_visible and self._scanned_epoch != store.epoch:
-            self._internal_scan = self._charge_internal_entries()
-            self._scanned_epoch = store.epoch
-
-        next(self._internal_scan, None)
 
     def _accounts_due_for_routine_round(self, now: float) -> list[Account]:
         """Return the namespaces whose size is due to be measured again, longest waiting first."""
@@ -336,7 +321,12 @@ class Quotas(Job):
         work_us = yield from entries.choose_protection_cutoff()
 
         # Measure the entries in each of the places (areas) that store them.
-        areas = _areas_of(entries)
+        areas = _Areas(
+            packed=AreaRanking(entries.packed, MAX_KEPT_ENTRIES),  # in compressed blocks
+            persistent=AreaRanking(entries.persistent, MAX_KEPT_ENTRIES),  # in the database
+            shared=AreaRanking(entries.shared),  # in internal namespaces
+            hot=AreaRanking(entries.hot, MAX_KEPT_ENTRIES),  # in memory
+        )
         for area in areas:
             work_us += yield from area.count()
         account.note_count(sum(area.size_bytes for area in areas), written_bytes)
@@ -371,7 +361,24 @@ class Quotas(Job):
 
         # Go a little below the limit, so that the next few writes need no eviction.
         target_bytes = room_bytes * (1 - 1 / SLACK_DIVISOR)
-        yield from _evict(account, areas.hot, other_areas, target_bytes, unevictable_bytes)
+
+        # Divide that room among the areas, and shrink each to fit.
+        # 1. The most valuable (protected) entries get their room first, up to a limit.
+        max_protected_bytes = PROTECTED_SHARE * target_bytes
+        protected_bytes = {
+            area: min(area.protected_bytes, max_protected_bytes) for area in other_areas
+        }
+        unprotected_room = target_bytes - sum(protected_bytes.values())
+
+        # 2. The entries in memory come next, because they are the newest and most frequently read.
+        remaining_room = max(unprotected_room - areas.hot.size_bytes - unevictable_bytes, 0)
+
+        # 3. The ordinary entries of the other areas share the rest.
+        unprotected_bytes = {area: area.size_bytes - protected_bytes[area] for area in other_areas}
+        for area, allowed_bytes in _share_equally(remaining_room, unprotected_bytes).items():
+            yield from area.shrink(account, protected_bytes[area] + allowed_bytes)
+
+        yield from areas.hot.shrink(account, unprotected_room)
 
     def _charge_internal_entries(self) -> Iterator[None]:
         """Scan the store for internal entries that are not counted against any quota yet.
@@ -411,48 +418,6 @@ class Quotas(Job):
             account = self._accounts.of(record.key)
             if account is not None and record.key not in account.shared:
                 self._accounts.charge((record.key,), (record.value,))
-
-
-def _areas_of(entries: NamespaceEntries) -> _Areas:
-    """Prepare to measure a namespace's entries in each of the four places that store them."""
-    return _Areas(
-        packed=AreaRanking(entries.packed, MAX_KEPT_ENTRIES),  # in compressed blocks
-        persistent=AreaRanking(entries.persistent, MAX_KEPT_ENTRIES),  # in the database
-        shared=AreaRanking(entries.shared),  # in internal namespaces
-        hot=AreaRanking(entries.hot, MAX_KEPT_ENTRIES),  # in memory
-    )
-
-
-def _evict(
-    account: Account,
-    hot: AreaRanking,
-    other_areas: list[AreaRanking],
-    max_bytes: float,
-    unevictable_bytes: float,
-) -> Steps:
-    """Divide a namespace's room among the areas that store its entries, and shrink each to fit.
-
-    Args:
-        account: The namespace's account, which counts the evictions.
-        hot: Its entries in memory.
-        other_areas: Its entries elsewhere, such as in compressed blocks or in the database.
-        max_bytes: The room that all of its entries may take.
-        unevictable_bytes: The size of further entries, which take room but cannot be evicted now.
-    """
-    # 1. The most valuable (protected) entries get their room first, up to a limit.
-    max_protected_bytes = PROTECTED_SHARE * max_bytes
-    protected_bytes = {area: min(area.protected_bytes, max_protected_bytes) for area in other_areas}
-    unprotected_room = max_bytes - sum(protected_bytes.values())
-
-    # 2. The entries in memory come next, because they are the newest and most frequently read.
-    remaining_room = max(unprotected_room - hot.size_bytes - unevictable_bytes, 0)
-
-    # 3. The ordinary entries of the other areas share the rest.
-    unprotected_bytes = {area: area.size_bytes - protected_bytes[area] for area in other_areas}
-    for area, allowed_bytes in _share_equally(remaining_room, unprotected_bytes).items():
-        yield from area.shrink(account, protected_bytes[area] + allowed_bytes)
-
-    yield from hot.shrink(account, unprotected_room)
 
 
 def _share_equally(
