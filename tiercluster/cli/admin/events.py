@@ -122,7 +122,10 @@ def events(ctx: click.Context, follow: bool, since: int, as_json: bool) -> None:
     with open_admin(invocation) as admin:
         history = admin.events(since)
         if not follow:
-            _print_all(history, as_json)
+            if as_json:
+                _print_lines(history, as_json)
+            else:
+                print_events(history)
             return
 
         stream = follow_events(admin, history, since)
@@ -149,7 +152,10 @@ def follow_events(admin: Admin, history: list[Event], since: int) -> Iterator[Ev
             yield event
 
         map_version = max(last_event_version, _wait_for_map(admin, map_version))
-        new_events = _events_since(admin, last_event_version)
+        try:
+            new_events = admin.events(last_event_version)
+        except Unavailable, DeadlineExceeded:  # the next wait reports it
+            new_events = []
 
 
 def _wait_for_map(admin: Admin, version: int) -> int:
@@ -163,20 +169,6 @@ def _wait_for_map(admin: Admin, version: int) -> int:
         print_note(f"waiting for the cluster: {error}")
         time.sleep(RETRY_S)
         return version
-
-
-def _events_since(admin: Admin, seen: int) -> list[Event]:
-    try:
-        return admin.events(seen)
-    except Unavailable, DeadlineExceeded:  # the next wait reports it
-        return []
-
-
-def _print_all(history: list[Event], as_json: bool) -> None:
-    if as_json:
-        _print_lines(history, as_json)
-    else:
-        print_events(history)
 
 
 def _print_lines(history: Iterable[Event], as_json: bool) -> None:

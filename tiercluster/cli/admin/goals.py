@@ -153,11 +153,7 @@ def judge(goal: Goal, view: View) -> Progress:
     if goal.restores and down and not goal.is_new:
         return Progress(FAIL, (f"{down[0]} is DOWN: start it to bring its tiers back",))
 
-    return _judge_tiers(goal, view, members)
-
-
-def _judge_tiers(goal: Goal, view: View, members: list[Member]) -> Progress:
-    """Look up the next step for each tier that a command affects, and return the most severe."""
+    # Look up the next step for each affected tier. The most severe step applies.
     all_findings = findings(view)
     conditions = {}
     for member in members:

@@ -335,14 +335,8 @@ def _carry_out(
         decided, tier_map = achieve(admin, command_of(target), target, intent, timeout_s)
 
     _print_result(tier_map, target, decided, as_json)
-    _warn_of_abandoned_entries(tier_map, target)
-    is_drain = intent in (Intent.DRAIN, Intent.DRAIN_AND_WAIT)
-    if is_drain and target.tiers == TIERS:
-        _warn_of_undrained_members(tier_map, target)
 
-
-def _warn_of_abandoned_entries(tier_map: TierMap, target: Target) -> None:
-    """Warn about each of the target's tiers whose drain could not move all entries."""
+    # Warn about each tier whose drain could not move all entries.
     for ref in target.refs:
         record = tier_map.record(ref)
         if record is None:
@@ -355,6 +349,10 @@ def _warn_of_abandoned_entries(tier_map: TierMap, target: Target) -> None:
                 "has a copy. Lost entries are cache misses until they are written again"
             )
             click.echo(f"warning: {text}", err=True)
+
+    is_drain = intent in (Intent.DRAIN, Intent.DRAIN_AND_WAIT)
+    if is_drain and target.tiers == TIERS:
+        _warn_of_undrained_members(tier_map, target)
 
 
 def _warn_of_undrained_members(tier_map: TierMap, target: Target) -> None:

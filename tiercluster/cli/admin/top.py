@@ -62,7 +62,11 @@ def top(ctx: click.Context, interval: float, count: int | None, as_json: bool) -
     ):
         readings = itertools.islice(endless, count)
         if as_json:
-            _print_documents(readings)
+            for reading in readings:
+                if isinstance(reading, View):
+                    print_json(cluster_document(reading), one_line=True)
+                else:
+                    print_note(_describe_error(reading))
         elif sys.stdout.isatty() and not console().is_dumb_terminal:
             _show_full_screen(_render_frames(readings))
         else:
@@ -83,14 +87,6 @@ def _poll_cluster(invocation: Invocation, interval: float) -> Generator[Reading]
                 yield read_view(admin)
             except TierclusterError as error:
                 yield error
-
-
-def _print_documents(readings: Iterable[Reading]) -> None:
-    for reading in readings:
-        if isinstance(reading, View):
-            print_json(cluster_document(reading), one_line=True)
-        else:
-            print_note(_describe_error(reading))
 
 
 def _show_full_screen(frames: Iterator[RenderableType]) -> None:

@@ -146,14 +146,9 @@ def keys(
         )
 
     summary = fetch_usage_summary(ctx, TopKeysQuery(recount=big), limit, timeout)
-    _print_top_keys(summary, by_reads=hot, as_json=as_json)
-
-
-def _print_top_keys(summary: Summary, *, by_reads: bool, as_json: bool) -> None:
-    """Print the most frequently read keys with their rates, or the largest with their sizes."""
-    ranking = summary.hot if by_reads else summary.big
+    ranking = summary.hot if hot else summary.big
     if as_json:
-        metric = "reads_per_s" if by_reads else "bytes"
+        metric = "reads_per_s" if hot else "bytes"
         documents = [
             {
                 "namespace": decode_text(namespace_of(encoded_key)),
@@ -167,10 +162,10 @@ def _print_top_keys(summary: Summary, *, by_reads: bool, as_json: bool) -> None:
 
     rows = []
     for encoded_key, amount in ranking:
-        amount_text = f"{amount:.2f}" if by_reads else short_size(amount)
+        amount_text = f"{amount:.2f}" if hot else short_size(amount)
         namespace = label_of(namespace_of(encoded_key))
         rows.append((amount_text, namespace, printable(_strip_namespace(encoded_key))))
-    heading = "#reads/s" if by_reads else "#size"
+    heading = "#reads/s" if hot else "#size"
     print_table((heading, "namespace", "key"), rows)
 
 

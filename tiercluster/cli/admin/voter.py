@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 import click
 
@@ -406,27 +406,27 @@ def _print_voters(tier_map: TierMap, as_json: bool, old: str = "") -> None:
         print_json({"version": tier_map.version, "voters": voters})
     else:
         click.echo(f"the voters are {', '.join(voters)} (map version {tier_map.version})")
-    for line in _next_steps(tier_map, old):
-        click.echo(line, err=True)
 
-
-def _next_steps(tier_map: TierMap, old: str) -> Iterator[str]:
-    """Yield advice after a change of voters. ``old`` names a node that has lost its vote."""
+    # Advise the operator on what to do next.
     has_just_recovered = (
         tier_map.recovery_version and tier_map.voters_since == tier_map.recovery_version
     )
     if has_just_recovered:
-        yield "start more nodes with --join, then make each a voter: `tiercluster voter add NODE`"
+        click.echo(
+            "start more nodes with --join, then make each a voter: `tiercluster voter add NODE`",
+            err=True,
+        )
     if len(tier_map.voters) == 2:
-        yield (
+        click.echo(
             "with two voters, losing either one loses the quorum; add a third with `tiercluster "
-            "voter add NODE`"
+            "voter add NODE`",
+            err=True,
         )
 
     machines = {member.machine for member in tier_map.present}
     if len(machines) > 1:  # Only then could the voters be spread more widely.
         for finding in check_voter_spread(tier_map):
-            yield f"{finding.text}; {finding.advice}"
+            click.echo(f"{finding.text}; {finding.advice}", err=True)
     member = tier_map.member(old)
     if member is not None and member.state is NodeState.DOWN:
-        yield f"if {old} does not come back: `tiercluster node remove {old}`"
+        click.echo(f"if {old} does not come back: `tiercluster node remove {old}`", err=True)
