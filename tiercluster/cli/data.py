@@ -88,7 +88,15 @@ def get(
                 value = ValueCodec("cbor").decode(*error.encoded)
             else:
                 value = _fetch_item(client, key).value
-            click.echo(_encode_for_output(value), nl=False)
+
+            # Print bytes and text unchanged, and other values as JSON.
+            if isinstance(value, bytes):
+                output = value
+            else:
+                text = value if isinstance(value, str) else json.dumps(_to_json_value(value))
+                # JSON can hold half of a surrogate pair.
+                output = text.encode(errors="backslashreplace")
+            click.echo(output, nl=False)
     click.echo(nl=to is None)
 
 
@@ -150,14 +158,6 @@ def _format_progress(done_bytes: int, size_bytes: int) -> str:
 
     bar = "#" * (BAR_WIDTH * done_bytes // size_bytes)
     return f"[{bar:-<{BAR_WIDTH}}] {done_mib} of {size_bytes // 2**20} MiB"
-
-
-def _encode_for_output(value: Any) -> bytes:
-    """Return the bytes that `get` prints: bytes and text unchanged, and other values as JSON."""
-    if isinstance(value, bytes):
-        return value
-    text = value if isinstance(value, str) else json.dumps(_to_json_value(value))
-    return text.encode(errors="backslashreplace")  # JSON can hold half of a surrogate pair
 
 
 def _to_json_value(value: Any) -> Any:
@@ -423,18 +423,15 @@ def scan(
     with open_client(invocation_of(ctx), namespace, timeout) as client:
         for key in client.scan(prefix, limit=limit):
             has_found_keys = True
-            click.echo(json.dumps(key) if as_json else _encode_key_for_output(key))
+            if as_json:
+                click.echo(json.dumps(key))
+            else:
+                # A pipe gets the exact key, but a terminal would interpret its control characters.
+                text = escape_unprintable(key) if sys.stdout.isatty() else key
+                click.echo(encode_text(text))
 
     if not has_found_keys and not namespace:
         print_note(NO_KEYS)
-
-
-def _encode_key_for_output(key: str) -> bytes:
-    """Encode a key for output: exactly for a pipe, but with escapes for a terminal.
-
-    A terminal would interpret the control characters in a key.
-    """
-    return encode_text(escape_unprintable(key) if sys.stdout.isatty() else key)
 
 
 @click.command()
