@@ -190,7 +190,20 @@ def bench(
       tiercluster bench --trace web07.keys.gz --value-size 4KiB --json
     """
     params["keys"] = params.pop("key_count")
-    plan = _make_plan(params)
+
+    # Check that the trace file is readable.
+    trace = params["trace"]
+    if trace is not None:
+        try:
+            next(trace_keys(trace), None)
+        except OSError as error:
+            raise Stop(Code.USAGE, f"cannot read the trace {trace}: {error}") from error
+
+    is_endless = params["seconds"] is None and params["requests"] is None and trace is None
+    if is_endless:
+        params["seconds"] = DEFAULT_DURATION_S
+    plan = BenchPlan(**params)
+
     space = namespace if namespace is not None else f"bench-{uuid.uuid4().hex[:8]}"
 
     with open_client(invocation_of(ctx), space, timeout) as client:
@@ -201,7 +214,10 @@ def bench(
             took_s = monotonic() - began
         finally:
             if namespace is None:
-                _clear_namespace(client, space)
+                try:
+                    client.clear()
+                except TierclusterError as error:
+                    print_note(f"could not remove the keys of namespace {space}: {error}")
 
     document = report(total(worker.tally for worker in workers), took_s)
     if as_json:
@@ -214,28 +230,6 @@ def bench(
         print_note(f"last error: {errors[-1]}")
     has_failed = document["wrong"] > 0 or document["operations"] == 0
     ctx.exit(Code.FAILED if has_failed else Code.DONE)
-
-
-def _clear_namespace(client: Client, space: str) -> None:
-    try:
-        client.clear()
-    except TierclusterError as error:
-        print_note(f"could not remove the keys of namespace {space}: {error}")
-
-
-def _make_plan(params: dict[str, Any]) -> BenchPlan:
-    """Build the plan from the command's options, and check that the trace file is readable."""
-    trace = params["trace"]
-    if trace is not None:
-        try:
-            next(trace_keys(trace), None)
-        except OSError as error:
-            raise Stop(Code.USAGE, f"cannot read the trace {trace}: {error}") from error
-
-    is_endless = params["seconds"] is None and params["requests"] is None and trace is None
-    if is_endless:
-        params["seconds"] = DEFAULT_DURATION_S
-    return BenchPlan(**params)
 
 
 def run(client: Client, plan: BenchPlan) -> list[BenchClient]:
@@ -345,13 +339,10 @@ class BenchClient(LoadClient):
             return []
 
         for key, value in hits.items():
-            if not _is_expected_value(key, value):
+            is_expected = isinstance(value, bytes) and value == value_of(key, len(value))
+            if not is_expected:
                 self.tally.wrong += 1
         return [key for key in dict.fromkeys(keys) if key not in hits]
-
-
-def _is_expected_value(key: str, value: Any) -> bool:
-    return isinstance(value, bytes) and value == value_of(key, len(value))
 
 
 # --- Keys and values ------------------------------------------------------------------------------
