@@ -114,7 +114,10 @@ class Show:
         self.narrator.say(f"measuring the healthy cluster for {STEADY_S:g} s")
         time.sleep(STEADY_S)
 
-        disk = self.disk or self._injected_disk(admin)
+        disk: Disk = self.disk or Injected(
+            lambda: admin.fault(REF.node, str(REF.tier), "eio", 0.0, 1.0),
+            lambda: admin.fault(REF.node, str(REF.tier), "", 0.0, 0.0),
+        )
         self._enter_phase("during")
         moments = self._break_disk(admin, addresses, workers, disk)
         heals_at = monotonic() + DURING_S
@@ -142,12 +145,6 @@ class Show:
         kept = results.count_costly(client)
         self.narrator.say(f"{kept} of {results.COSTLY} expensive results are still there")
         return kept
-
-    def _injected_disk(self, admin: Admin) -> Disk:
-        return Injected(
-            lambda: admin.fault(REF.node, str(REF.tier), "eio", 0.0, 1.0),
-            lambda: admin.fault(REF.node, str(REF.tier), "", 0.0, 0.0),
-        )
 
     def _break_disk(
         self, admin: Admin, addresses: str, workers: Sequence[DemoClient], disk: Disk
