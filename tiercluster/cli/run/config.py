@@ -141,7 +141,9 @@ class Effective:
             if setting.is_for_tests and origin == DEFAULT_ORIGIN:
                 continue
 
-            value = _get_nested_field(self.settings, setting.path)
+            value: Any = self.settings
+            for field_name in setting.path:
+                value = getattr(value, field_name)
             rows.append(SettingRow(setting.name, _to_config_value(setting, value), origin))
         return rows
 
@@ -297,7 +299,17 @@ def _flag_name(name: str) -> str:
 
 def combine(given: Mapping[str, Given]) -> Effective:
     """Parse the given values into a node's settings; raise ConfigError if they are invalid."""
-    values = _parse_values(given)
+    # Parse each setting's value, and report all invalid values together.
+    values: dict[str, Any] = {}
+    problems: list[str] = []
+    for name, unparsed in given.items():
+        try:
+            values[name] = SETTINGS[name].read(trimmed(unparsed.value))
+        except ValueError as error:
+            problems.append(f"{name} ({unparsed.origin}): {error}")
+    if problems:
+        raise ConfigError(problems)
+
     origins = {name: given[name].origin if name in given else DEFAULT_ORIGIN for name in SETTINGS}
 
     # Fill in the defaults that depend on this machine or on other settings.
@@ -324,21 +336,6 @@ def combine(given: Mapping[str, Given]) -> Effective:
     # All voters may share one list of peers, so the list may include this node.
     peers = tuple((node, address) for node, address in settings.peers if node != settings.id)
     return Effective(replace(settings, peers=peers), origins)
-
-
-def _parse_values(given: Mapping[str, Given]) -> dict[str, Any]:
-    """Parse each setting's value, or raise a ConfigError that lists all invalid values."""
-    values: dict[str, Any] = {}
-    problems: list[str] = []
-    for name, unparsed in given.items():
-        try:
-            values[name] = SETTINGS[name].read(trimmed(unparsed.value))
-        except ValueError as error:
-            problems.append(f"{name} ({unparsed.origin}): {error}")
-
-    if problems:
-        raise ConfigError(problems)
-    return values
 
 
 def with_disk_size(effective: Effective) -> Effective:
@@ -466,12 +463,6 @@ def unencrypted_etcd_endpoints(settings: NodeSettings) -> list[str]:
         return []
     endpoints = EtcdLocation.parse(settings.map).endpoints
     return [address for address in endpoints if not addresses.is_loopback(_host_of(address))]
-
-
-def _get_nested_field(value: Any, path: tuple[str, ...]) -> Any:
-    for name in path:
-        value = getattr(value, name)
-    return value
 
 
 def _to_config_value(setting: Setting, value: Any) -> Any:

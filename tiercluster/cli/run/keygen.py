@@ -257,8 +257,17 @@ def _create_missing_keys(
         *(f"{CLIENTS}/{name}/{CLIENT}" for name in clients),
     ]
 
+    # Refuse a key pair that was revoked, which leaves a secret key without a public key.
     for stem in wanted:
-        _refuse_revoked(out / stem)
+        public = _public_key_file(out / stem)
+        secret = public.with_suffix(SECRET)
+        if secret.exists() and not public.exists():
+            raise Stop(
+                Code.REFUSED,
+                f"the public key {public} is missing: to create a new key pair, delete {secret} "
+                "and run this command again",
+            )
+
     _delete_revoked_keys(out)
     made = [stem for stem in wanted if _create_pair_if_missing(out / stem)]
     for name in clients:
@@ -483,18 +492,6 @@ def _copy_server_keys(out: Path, application: Path) -> None:
         if server.exists():
             (application / generation).mkdir(mode=0o700, exist_ok=True)
             shutil.copyfile(server, _public_key_file(application / generation / SERVER))
-
-
-def _refuse_revoked(stem: Path) -> None:
-    """End the command if a key pair was revoked, which leaves a secret without a public key."""
-    public = _public_key_file(stem)
-    secret = public.with_suffix(SECRET)
-    if secret.exists() and not public.exists():
-        raise Stop(
-            Code.REFUSED,
-            f"the public key {public} is missing: to create a new key pair, delete {secret} and "
-            "run this command again",
-        )
 
 
 def _create_pair_if_missing(stem: Path) -> bool:

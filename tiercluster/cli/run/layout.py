@@ -137,7 +137,16 @@ def lay_out(settings: NodeSettings, before: Record) -> Layout:
     count = shard_count_of(settings)
     configured_disks = [str(disk) for disk in settings.cold_dirs] or [BELOW_DATA]
     disk_by_shard = _assign_disks(configured_disks, count, before)
-    _check_data_directory(settings, disk_by_shard)
+
+    # The data directory must not be inside the directory of a cold tier. A cold tier deletes
+    # files in its directory, and a removed shard deletes the whole directory.
+    data = Path(os.path.abspath(settings.data))
+    for number, disk in disk_by_shard.items():
+        cold = Path(disk, _shard_id(settings, number))
+        if disk != BELOW_DATA and data.is_relative_to(cold):
+            raise ValueError(
+                f"{cold} is reserved for a cold tier: choose a --data directory outside it"
+            )
 
     record = Record(disks=disk_by_shard, kept=min(before.kept, count), seeds=before.seeds)
     nodes = dict.fromkeys(disk_by_shard, settings)
@@ -183,20 +192,6 @@ def _assign_disks(configured_disks: list[str], count: int, before: Record) -> di
 
 def _shard_id(settings: NodeSettings, number: int) -> str:
     return f"{settings.id}.{number}" if number else settings.id
-
-
-def _check_data_directory(settings: NodeSettings, disks: Mapping[int, str]) -> None:
-    """Raise ValueError if the data directory is inside the directory of a cold tier.
-
-    A cold tier deletes files in its directory, and a removed shard deletes the whole directory.
-    """
-    data = Path(os.path.abspath(settings.data))
-    for number, disk in disks.items():
-        cold = Path(disk, _shard_id(settings, number))
-        if disk != BELOW_DATA and data.is_relative_to(cold):
-            raise ValueError(
-                f"{cold} is reserved for a cold tier: choose a --data directory outside it"
-            )
 
 
 def _derive_shard_settings(settings: NodeSettings, number: int, disk: str) -> NodeSettings:

@@ -236,7 +236,10 @@ class Machine:
     def _handle_event(self, event: object, now: float) -> None:
         """Pass an event to the state machine, and carry out the actions that it returns."""
         if isinstance(event, Ended):
-            self._close_input(event.node)
+            process = self._children.running.pop(event.node, None)
+            if process is not None and process.stdin is not None:
+                process.stdin.close()
+
         for action in self._supervision.handle(event, now):
             self._carry_out(action)
 
@@ -328,11 +331,6 @@ class Machine:
         if process is not None and process.stdin is not None:
             with suppress(OSError):  # The process has exited; an `Ended` event will follow.
                 process.stdin.write(data)
-
-    def _close_input(self, node: str) -> None:
-        process = self._children.running.pop(node, None)
-        if process is not None and process.stdin is not None:
-            process.stdin.close()
 
     def _handle_signals(self) -> None:
         """Install handlers, so that a first signal stops the shards cleanly and a second kills."""
