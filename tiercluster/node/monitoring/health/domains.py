@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of
@@ -104,31 +104,24 @@ def most_overloaded_machine(tier_map: TierMap) -> Overload | None:
     if tier_map.is_rebalancing or not tier_map.spreads_copies_over_hosts:
         return None
 
-    actual_copies = _copies_by_machine(tier_map)
-    fair_copies = _fair_copies(tier_map, machines=actual_copies.keys())
+    # Count the copies of slots that each machine gets while all members are up.
+    machine_by_node = {member.id: member.machine for member in tier_map.present}
+    nodes_by_slot = ring_of(tier_map).best(among=machine_by_node.keys(), count=tier_map.copies)
+    actual_copies = Counter(machine_by_node[node] for nodes in nodes_by_slot for node in nodes)
+
+    # Work out how many each machine would get in proportion to its weight.
+    total_weight = sum(member.weight for member in tier_map.present)
+    fair_copies = dict.fromkeys(actual_copies.keys(), 0.0)
+    for member in tier_map.present:
+        if member.machine in fair_copies:
+            fair_copies[member.machine] += SLOTS * tier_map.copies * member.weight / total_weight
+
     overloads = [
         Overload(machine, factor=copies / fair_copies[machine])
         for machine, copies in actual_copies.items()
         if copies > OVERLOAD_FACTOR * fair_copies[machine] + ROUNDING_SLOTS
     ]
     return max(overloads, key=lambda overload: overload.factor, default=None)
-
-
-def _copies_by_machine(tier_map: TierMap) -> Counter[str]:
-    """Count the copies of slots that each machine gets while all members are up."""
-    machine_by_node = {member.id: member.machine for member in tier_map.present}
-    nodes_by_slot = ring_of(tier_map).best(among=machine_by_node.keys(), count=tier_map.copies)
-    return Counter(machine_by_node[node] for nodes in nodes_by_slot for node in nodes)
-
-
-def _fair_copies(tier_map: TierMap, machines: Iterable[str]) -> dict[str, float]:
-    """Return how many copies of slots each machine would get in proportion to its weight."""
-    total_weight = sum(member.weight for member in tier_map.present)
-    fair_copies = dict.fromkeys(machines, 0.0)
-    for member in tier_map.present:
-        if member.machine in fair_copies:
-            fair_copies[member.machine] += SLOTS * tier_map.copies * member.weight / total_weight
-    return fair_copies
 
 
 def shared_votes(tier_map: TierMap) -> SharedVotes | None:
