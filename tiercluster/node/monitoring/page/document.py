@@ -97,7 +97,30 @@ def snapshot(
         has_keys: Whether the node uses credentials.
         unasked: The members that were not queried this time.
     """
-    head = _cluster_fields(view, view.combined_with(others, unasked), wall, has_keys)
+    cluster_view = view.combined_with(others, unasked)
+    all_machines = machines(cluster_view.map)
+    # The page lists machines only if grouping the members by machine helps the reader.
+    shown_machines = all_machines if is_grouped(all_machines) else []
+    repair = cluster_view.repair
+
+    # These are all fields of the document, except for the events.
+    head = {
+        "node": view.node,
+        "time": wall,
+        "program": __version__,
+        "cluster": cluster_view.map.cluster,
+        "founded": cluster_view.map.cluster_id,
+        "version": cluster_view.map.version,
+        "leader": cluster_view.leader,
+        "quorum": cluster_view.has_quorum,
+        "note": view.leader_status.note,
+        "has_keys": has_keys,
+        "max_events": MAX_EVENTS,
+        "findings": [_finding_fields(finding) for finding in findings(cluster_view)],
+        "repair": repair.document() if repair else None,
+        "machines": [_machine_fields(machine) for machine in shown_machines],
+        "nodes": [_node_fields(cluster_view, member) for member in cluster_view.map.present],
+    }
     return PageState(_json(head), changes.use(view.events))
 
 
@@ -128,34 +151,6 @@ def usage_document(
 
     # Unlike `_json`, this escapes all but ASCII, because a namespace's name may not be valid UTF-8.
     return json.dumps(document).encode()
-
-
-def _cluster_fields(
-    this_node: NodeView, view: View, unix_time: float, has_keys: bool
-) -> dict[str, Any]:
-    """Return all fields of the dashboard's JSON document, except for the events."""
-    all_machines = machines(view.map)
-    # The page lists machines only if grouping the members by machine helps the reader.
-    shown_machines = all_machines if is_grouped(all_machines) else []
-    repair = view.repair
-
-    return {
-        "node": this_node.node,
-        "time": unix_time,
-        "program": __version__,
-        "cluster": view.map.cluster,
-        "founded": view.map.cluster_id,
-        "version": view.map.version,
-        "leader": view.leader,
-        "quorum": view.has_quorum,
-        "note": this_node.leader_status.note,
-        "has_keys": has_keys,
-        "max_events": MAX_EVENTS,
-        "findings": [_finding_fields(finding) for finding in findings(view)],
-        "repair": repair.document() if repair else None,
-        "machines": [_machine_fields(machine) for machine in shown_machines],
-        "nodes": [_node_fields(view, member) for member in view.map.present],
-    }
 
 
 def _finding_fields(finding: Finding) -> dict[str, Any]:

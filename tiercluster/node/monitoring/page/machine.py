@@ -52,22 +52,7 @@ def merged_metrics(answers: Answers, restarts: Mapping[str, int], refused: int) 
         refused: How many connections the machine's own HTTP port has refused.
     """
     lines_by_family: dict[str | None, list[str]] = {}
-    for family, line in _labelled_lines(answers):
-        lines_by_family.setdefault(family, []).append(line)
-
-    lines: list[str] = []
-    for family_lines in lines_by_family.values():
-        lines += dict.fromkeys(family_lines)  # Drop duplicates, but keep the order.
-    lines += _machine_metrics(answers, restarts, refused)
-    return "".join(f"{line}\n" for line in lines).encode()
-
-
-def _labelled_lines(answers: Answers) -> Iterator[tuple[str | None, str]]:
-    """Yield each line of the shards' metrics, with the name of the metric that it belongs to.
-
-    A ``shard`` label is added to each line that is not the same for all shards.
-    """
-    metric_name = None
+    family = None
     for node, answer in answers.items():
         if answer is None:
             continue
@@ -75,12 +60,17 @@ def _labelled_lines(answers: Answers) -> Iterator[tuple[str | None, str]]:
         _status, body = answer
         for line in body.decode().splitlines():
             if line.startswith(_HELP_PREFIX):  # Each metric begins with "# HELP name text".
-                metric_name = line.removeprefix(_HELP_PREFIX).split()[0]
+                family = line.removeprefix(_HELP_PREFIX).split()[0]
 
-            if line.startswith("#") or metric_name in CLUSTER_WIDE_METRICS:
-                yield metric_name, line
-            else:
-                yield metric_name, _add_shard_label(line, node)
+            is_same_for_all_shards = line.startswith("#") or family in CLUSTER_WIDE_METRICS
+            merged_line = line if is_same_for_all_shards else _add_shard_label(line, node)
+            lines_by_family.setdefault(family, []).append(merged_line)
+
+    lines: list[str] = []
+    for family_lines in lines_by_family.values():
+        lines += dict.fromkeys(family_lines)  # Drop duplicates, but keep the order.
+    lines += _machine_metrics(answers, restarts, refused)
+    return "".join(f"{line}\n" for line in lines).encode()
 
 
 def _add_shard_label(line: str, node: str) -> str:
