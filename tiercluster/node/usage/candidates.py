@@ -101,8 +101,16 @@ class AreaRanking:
         total_work_us = 0.0
 
         for chunk in self._chunks():
-            self._add_to_sample(chunk, earlier_entry_count=entry_count)
+            # Sample the rank and the size of every n-th entry, counting across chunks.
+            first_sampled = -entry_count % self._sample_stride
+            sampled = slice(first_sampled, None, self._sample_stride)
+            self._sample += zip(chunk.ranks[sampled], chunk.sizes[sampled], strict=True)
             entry_count += len(chunk.ranks)
+
+            # If the sample is too large, drop every other item, and halve the sampling rate.
+            if len(self._sample) > MAX_SAMPLE:
+                self._sample = self._sample[::2]
+                self._sample_stride *= 2
 
             self.size_bytes += sum(chunk.sizes)
             # Hot path: a fast way to sum the sizes of the entries with rank >= _PROTECTED_RANK.
@@ -120,17 +128,6 @@ class AreaRanking:
             yield chunk.work_us
 
         return total_work_us
-
-    def _add_to_sample(self, chunk: Chunk, earlier_entry_count: int) -> None:
-        """Add the rank and the size of every n-th entry to the sample, counting across chunks."""
-        first_sampled = -earlier_entry_count % self._sample_stride
-        sampled = slice(first_sampled, None, self._sample_stride)
-        self._sample += zip(chunk.ranks[sampled], chunk.sizes[sampled], strict=True)
-
-        # If the sample is too large, drop every other item, and sample half as often from now on.
-        if len(self._sample) > MAX_SAMPLE:
-            self._sample = self._sample[::2]
-            self._sample_stride *= 2
 
     def shrink(self, account: Account, max_bytes: float) -> Steps:
         """Evict the entries of the lowest rank, in steps, until about ``max_bytes`` remain."""
@@ -522,7 +519,13 @@ class NamespaceEntries:
 
         An entry's address serves as its rank. Addresses rise with time, so the oldest go first.
         """
-        expired_count = self._trim_expired(index, slot, leaf, evict)
+        # Evict the leaf's expired entries if the namespace has too many.
+        expired_entries = index.expired(leaf, self._hash_ranges, self._clock())
+        for address, key_hash, size_class in expired_entries:
+            if not self._may_keep_expired(_CHARGED_BYTES[size_class]):
+                evict(slot, address, key_hash)
+        expired_count = len(expired_entries)
+
         entries = index.unexpired(leaf, self._hash_ranges, self._clock())
         us_per_entry = ENTRY_COST_US  # for the estimate of how long this chunk has taken
 
@@ -542,14 +545,6 @@ class NamespaceEntries:
             evict=partial(evict, slot),
             work_us=LOOKUP_COST_US * (1 + expired_count) + us_per_entry * len(entries),
         )
-
-    def _trim_expired(self, index: PackedIndex, slot: int, leaf: Leaf, evict: _EvictIndexed) -> int:
-        """Count a leaf's expired entries, and evict them if the namespace has too many."""
-        expired_entries = index.expired(leaf, self._hash_ranges, self._clock())
-        for address, key_hash, size_class in expired_entries:
-            if not self._may_keep_expired(_CHARGED_BYTES[size_class]):
-                evict(slot, address, key_hash)
-        return len(expired_entries)
 
     def _rank_persistent(self, slot: int, rows: list[_IndexEntry]) -> list[_IndexEntry]:
         """Give each persistent entry a rank. Entries with lower ranks are evicted first.
