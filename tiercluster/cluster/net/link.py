@@ -222,7 +222,15 @@ class Link:
         if self.endpoint is None:  # the name has not resolved yet
             return
 
-        self._set_keys()
+        # With encryption, give the socket our key pair and the server key to expect.
+        keys = self._keys
+        if keys is not None:
+            server_keys = (keys.server, *keys.others)
+            expected_key = server_keys[self._server_key_index % len(server_keys)]
+            self.socket.setsockopt(zmq.CURVE_PUBLICKEY, keys.public)
+            self.socket.setsockopt(zmq.CURVE_SECRETKEY, keys.secret)
+            self.socket.setsockopt(zmq.CURVE_SERVERKEY, expected_key)
+
         is_ipv6 = self.endpoint.startswith("[")
         timeout_ms = CONNECT_TIMEOUT_MS + int(1000 * self.path.slack_s)
         self.socket.setsockopt(zmq.IPV6, is_ipv6)
@@ -345,18 +353,6 @@ class Link:
         self._disconnect()
         self._connect()
 
-    def _set_keys(self) -> None:
-        """Give the socket our key pair and the server key to expect, if encryption is used."""
-        keys = self._keys
-        if keys is None:
-            return
-
-        server_keys = (keys.server, *keys.others)
-        expected_key = server_keys[self._server_key_index % len(server_keys)]
-        self.socket.setsockopt(zmq.CURVE_PUBLICKEY, keys.public)
-        self.socket.setsockopt(zmq.CURVE_SECRETKEY, keys.secret)
-        self.socket.setsockopt(zmq.CURVE_SERVERKEY, expected_key)
-
     # --- what happens to the connection ---------------------------------------------------------
 
     def read_monitor(self, now: float) -> bool:
@@ -368,33 +364,32 @@ class Link:
         events = list(_read_events(self.monitor)) if is_readable(self.monitor) else []
         for event, value in events:
             self._handle_event(event, value, now)
-        self._check_keys([event for event, _ in events])
+
+        # Record whether the events show a key mismatch.
+        event_types = [event for event, _ in events]
+        has_mismatch = not self.is_up and not KEY_MISMATCH_EVENTS.isdisjoint(event_types)
+        self.is_key_refused = has_mismatch and self._keys is not None
+
+        # Switch keys only once per batch of events: all its failures belong to the same key.
+        if has_mismatch and not WRONG_SERVER_KEY_EVENTS.isdisjoint(event_types):
+            may_still_succeed = self._try_other_key()
+            if may_still_succeed:
+                self.failed_at = None
 
         has_just_failed = self.failed_at == now  # set by one of the events above
         if self.endpoint is None:
-            self._connect_if_resolved(now)
+            # Connect once the name resolves, and record a failure if it does not.
+            self._connect()
+            if self.endpoint is None and not self.is_searching:
+                self.failed_at = now
         elif has_just_failed and self.refusal is None:
             has_switched = self._try_other_address(now)
             if has_switched:
                 self.failed_at = None
 
         self._retry_if_due(now)
-        was_dead = self._reconnect_if_dead(now)
-        return was_dead or bool(events)
 
-    def _check_keys(self, events: list[int]) -> None:
-        """Record whether these events show a key mismatch, and try another server key if so."""
-        has_mismatch = not self.is_up and not KEY_MISMATCH_EVENTS.isdisjoint(events)
-        self.is_key_refused = has_mismatch and self._keys is not None
-
-        # Switch keys only once per batch of events: all its failures belong to the same key.
-        if has_mismatch and not WRONG_SERVER_KEY_EVENTS.isdisjoint(events):
-            may_still_succeed = self._try_other_key()
-            if may_still_succeed:
-                self.failed_at = None
-
-    def _reconnect_if_dead(self, now: float) -> bool:
-        """Reconnect if a lack of traffic shows the connection to be dead; return True if so."""
+        # Reconnect if a lack of traffic shows the connection to be dead.
         pulse = self.pulse
         is_dead = False
         if pulse.phase is not Phase.IDLE and pulse.is_check_due(now):
@@ -403,7 +398,7 @@ class Link:
         self._update_path()
         if is_dead:
             self._reconnect()
-        return is_dead
+        return is_dead or bool(events)
 
     def _update_path(self) -> None:
         """Refresh ``path``, which tells operations where the member is and how far away."""
@@ -436,12 +431,6 @@ class Link:
         """Adopt the limit from the member's greeting; see `Welcome.unreserved_bytes`."""
         self.unreserved_bytes = math.inf if unreserved_bytes is None else unreserved_bytes
         self.quick_bytes = min(self.quick_bytes, self.unreserved_bytes)
-
-    def _connect_if_resolved(self, now: float) -> None:
-        """Connect once the name resolves; record a failure if it does not."""
-        self._connect()
-        if self.endpoint is None and not self.is_searching:
-            self.failed_at = now
 
     def _retry_if_due(self, now: float) -> None:
         """Reconnect every RETRY_S while the connection is down and the client is in use.
@@ -622,17 +611,11 @@ class Link:
             self.quick_bytes = LARGE_BYTES
         elif previous_offset_ms is not None and now < self.pulse.progress_at + QUICK_S:
             # A long message was in transit just now, and may have delayed this reply. A delayed
-            # reply makes the member's clock seem further behind than it is.
-            self._keep_higher_clock_offset(previous_offset_ms)
+            # reply makes the member's clock seem further behind than it is, so keep the higher
+            # estimate.
+            new_offset_ms = self.offset_ms or previous_offset_ms
+            self.offset_ms = max(previous_offset_ms, new_offset_ms)
         return reply
-
-    def _keep_higher_clock_offset(self, previous_offset_ms: float) -> None:
-        """Do not let a reply that a long message has delayed lower our estimate of the clock.
-
-        The timestamp of such a reply understates the member's clock.
-        """
-        new_offset_ms = self.offset_ms or previous_offset_ms
-        self.offset_ms = max(previous_offset_ms, new_offset_ms)
 
     def decode(self, frames: list[bytes], now: float) -> Reply:
         """Decode a received message, and update the estimate of the member's clock from it.

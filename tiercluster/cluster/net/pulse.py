@@ -201,23 +201,26 @@ class Pulse:
             case Phase.DIALLING:
                 is_dead = self._should_redial(now)
             case Phase.HANDSHAKING:
-                self._check_handshake(now)
+                if self._count_new_bytes(now) > 0:
+                    self._note_handshake_step(self.heard_at, now)
+
+                # The handshake may be queued behind a long message of another connection on the
+                # same path.
+                if self._unanswered_handshakes <= MAX_HANDSHAKES:
+                    self.shaken_at = max(self.shaken_at, self._path.progress_at)
             case Phase.OPEN:
                 self._count_unread(now, elapsed_s, has_message)
-                self._adopt_path_progress(now)
+
+                # Progress on other connections of the path excuses up to QUEUED_SILENT_S of
+                # silence.
+                if now < self.heard_at + QUEUED_SILENT_S:
+                    self.progress_at = max(self.progress_at, self._path.progress_at)
+                    self.loaded_at = max(self.loaded_at, self.progress_at)
+
                 is_dead = self._is_silent(now)
 
         self._checked_at = now
         return is_dead
-
-    def _check_handshake(self, now: float) -> None:
-        """Record any progress of ZeroMQ's handshake since the last check."""
-        if self._count_new_bytes(now) > 0:
-            self._note_handshake_step(self.heard_at, now)
-
-        # The handshake may be queued behind a long message of another connection on the same path.
-        if self._unanswered_handshakes <= MAX_HANDSHAKES:
-            self.shaken_at = max(self.shaken_at, self._path.progress_at)
 
     def _should_redial(self, now: float) -> bool:
         """Return True if our SYN seems to be lost, but only once until the member answers."""
@@ -263,12 +266,6 @@ class Pulse:
             self.loaded_at = now
             if was_already_arriving:
                 self.note_progress(now)
-
-    def _adopt_path_progress(self, now: float) -> None:
-        """Let progress on other connections of the path excuse up to QUEUED_SILENT_S of silence."""
-        if now < self.heard_at + QUEUED_SILENT_S:
-            self.progress_at = max(self.progress_at, self._path.progress_at)
-            self.loaded_at = max(self.loaded_at, self.progress_at)
 
     def _is_silent(self, now: float) -> bool:
         """Return whether nothing has arrived for so long that the connection must be dead.

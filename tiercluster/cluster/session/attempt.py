@@ -295,7 +295,10 @@ class Attempt:
             if subcall.node is not None and self._needs_rerouting(subcall, router):
                 self._reroute(subcall, now, router)
         if router.tier_map.ring_version > self.operation.ring_version:
-            self._fail_unless_serving(router)
+            # The node that the call addresses may have handed its slots to other nodes.
+            member = router.tier_map.member(self.operation.node or "")
+            if member is None or not member.serves:
+                self.fail(Unavailable(f"{self.operation.node} is no longer serving keys"))
         if self.error is not None:
             return []
 
@@ -359,12 +362,6 @@ class Attempt:
         if self.operation.is_write or self.operation.node is not None:
             return False  # The request may have been applied, so wait for an answer or a failure.
         return router.owner_of(self.operation.keys[subcall.subset[0]]) != subcall.node
-
-    def _fail_unless_serving(self, router: Router) -> None:
-        """Fail the call if the node that it addresses has handed its slots to other nodes."""
-        member = router.tier_map.member(self.operation.node or "")
-        if member is None or not member.serves:
-            self.fail(Unavailable(f"{self.operation.node} is no longer serving keys"))
 
     def _reroute(self, subcall: Subcall, now: float, router: Router) -> None:
         """Give up the request to a node that no longer serves its keys, and plan a new request."""
@@ -526,9 +523,19 @@ class Attempt:
         if status is Status.WAITING:
             self._note_waiting(subcall, now)
             return
+
         if subcall.is_asking and status in (Status.PROCEED, Status.SHED):
-            # The request only asked the node to reserve memory for a large body.
-            self._handle_reservation_reply(subcall, now, is_reserved=status is Status.PROCEED)
+            # The request only asked the node to reserve memory for a large body. Plan the write if
+            # the memory is reserved, and otherwise plan to ask again. Neither counts as a retry.
+            # The node is working through its queue, so the timeout restarts.
+            is_reserved = status is Status.PROCEED
+            reason = f"{subcall.node} is busy with other writes, and has no memory for more"
+            self._note_waiting(subcall, now)
+            subcall.note_reservation_reply(is_reserved=is_reserved)
+            if is_reserved:
+                self._replan(subcall, "", now)
+            else:
+                self._replan(subcall, reason, now + BACKOFF_S)
             return
 
         lacks_body = isinstance(reply.fields, Refusal) and reply.fields.lacks_body
@@ -538,24 +545,21 @@ class Attempt:
             return
 
         if subcall.resend_count > 0:
-            self._guard_against_second_apply(subcall, reply)
+            # The refusal of a resent request does not prove that it was never applied:
+            # 1. The owner applies our INCR, replicates it, and dies before it replies.
+            # 2. A new process listens at its address. We resend the request there.
+            # 3. That process serves no keys yet, and refuses.
+            # 4. We send a new request to the next owner, which has the copy from step 1.
+            # That owner would count again, unless the new request names the first as its prior.
+            subcall.note_possibly_applied()
+
+            # The steps above can have happened only if all of these are true.
+            may_be_replicated = subcall.may_be_replicated(self.operation, router_of(self.operation))
+            may_be_new_process = subcall.has_changed_connection
+            if may_be_replicated and may_be_new_process and _proves_not_applied(reply, subcall):
+                self._refer_to_current_request(subcall)
+
         self._handle_refusal(subcall, reply, now)
-
-    def _guard_against_second_apply(self, subcall: Subcall, reply: Reply) -> None:
-        """Record that the original of a resent and refused request may have been applied."""
-        # The refusal of a resent request does not prove that it was never applied:
-        # 1. The owner applies our INCR, replicates it, and dies before it replies.
-        # 2. A new process listens at its address. We resend the request there.
-        # 3. That process serves no keys yet, and refuses.
-        # 4. We send a new request to the next owner, which has the copy from step 1.
-        # That owner would count again, unless the new request names the first as its prior.
-        subcall.note_possibly_applied()
-
-        # The steps above can have happened only if all of these are true.
-        may_be_replicated = subcall.may_be_replicated(self.operation, router_of(self.operation))
-        may_be_new_process = subcall.has_changed_connection
-        if may_be_replicated and may_be_new_process and _proves_not_applied(reply, subcall):
-            self._refer_to_current_request(subcall)
 
     def _handle_refusal(self, subcall: Subcall, reply: Reply, now: float) -> None:
         """Plan a retry or fail the call, depending on the status with which a node has refused."""
@@ -602,20 +606,6 @@ class Attempt:
                 self.fail(Unauthorized(text or f"{node} does not allow this"))
             case _:
                 assert_never(status)
-
-    def _handle_reservation_reply(self, subcall: Subcall, now: float, *, is_reserved: bool) -> None:
-        """Handle a node's answer to our request to reserve memory for a large write.
-
-        Plan the write if the memory is reserved, and otherwise plan to ask again. Neither counts as
-        a retry. The node is working through its queue, so the timeout restarts.
-        """
-        reason = f"{subcall.node} is busy with other writes, and has no memory for more"
-        self._note_waiting(subcall, now)
-        subcall.note_reservation_reply(is_reserved=is_reserved)
-        if is_reserved:
-            self._replan(subcall, "", now)
-        else:
-            self._replan(subcall, reason, now + BACKOFF_S)
 
     def _complete(self, subcall: Subcall, reply: Reply) -> None:
         """Store the results of a successful reply, and plan a request for any keys it omits."""
@@ -1087,15 +1077,7 @@ class RetryBudget:
 
     def spend(self, calls: int, now: float) -> bool:
         """Take one retry from the budget, or return False. ``calls`` counts all calls so far."""
-        self._refill(calls, now)
-        if self._balance < 1.0:
-            self.denied += 1
-            return False
-        self._balance -= 1.0
-        return True
-
-    def _refill(self, calls: int, now: float) -> None:
-        """Add the retries that were earned since the last refill, by time and by new calls."""
+        # Add the retries that were earned since the last refill, by time and by new calls.
         is_first_refill = self._refilled_at == float("-inf")
         if self._balance < RESERVE and not is_first_refill:
             elapsed_s = max(0.0, now - self._refilled_at)
@@ -1105,6 +1087,12 @@ class RetryBudget:
         self._balance = min(MAX_SAVED, self._balance + RETRY_SHARE * new_calls)
         self._session_call_count = calls
         self._refilled_at = now
+
+        if self._balance < 1.0:
+            self.denied += 1
+            return False
+        self._balance -= 1.0
+        return True
 
     def may_poll(self, node: str, now: float) -> bool:
         """Whether a call may poll a node that was not ready; at most one does per POLL_S."""

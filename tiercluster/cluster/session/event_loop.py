@@ -108,16 +108,13 @@ class LoopSession:
         try:
             error = await call.done
         except asyncio.CancelledError:
-            self._abandon(call)
+            # Abandon the call, unless it has just ended. Reads merged with it continue.
+            attempt = call.attempt
+            if attempt in self._waiting and attempt.operation is call.operation:
+                self._end(attempt)
             raise
         if error is not None:
             raise error
-
-    def _abandon(self, call: _Call) -> None:
-        """Abandon a cancelled call, unless it has just ended. Reads merged with it continue."""
-        attempt = call.attempt
-        if attempt in self._waiting and attempt.operation is call.operation:
-            self._end(attempt)
 
     def known_version(self) -> int:
         """Return the version of the newest known tier map, and renew the subscription if due.
@@ -198,20 +195,18 @@ class LoopSession:
 
         self._begin_queued_calls(now)
         session.pump_or_fail(now, only_directly=only_directly)
-        self._report_finished_calls()
+        for attempt in self.session.pop_finished():
+            if attempt in self._waiting:
+                self._finish(attempt)
 
         # A ZeroMQ socket signals the event loop only once when messages arrive, and any send or
         # receive may swallow that signal. So check the sockets that we have just used ourselves.
         used_links = [link for link in session.members if link.has_sent or not only_directly]
         if any(link.is_readable for link in used_links):
             self._pump_all_soon()
-        self._set_timer()
 
-    def _set_timer(self) -> None:
-        """Set a timer for when the waiting calls next need a retry or a timeout check.
-
-        A timer that fires earlier is kept, because resetting it for each call would cost more.
-        """
+        # Set a timer for when the waiting calls next need a retry or a timeout check. A timer that
+        # fires earlier is kept, because resetting it for each call would cost more.
         if not self._waiting:
             return
 
@@ -241,17 +236,13 @@ class LoopSession:
             mergeable_reads = [call for call in calls if may_merge(call.operation)]
             calls = [call for call in calls if not may_merge(call.operation)]
             for group in group_reads(mergeable_reads, router):
-                self._begin_reads(group, now)
+                operation = group[0].operation
+                if len(group) > 1:
+                    operation = MergedRead([cast(GetOp, call.operation) for call in group])
+                self._begin(operation, group, now)
 
         for call in calls:
             self._begin(call.operation, [call], now)
-
-    def _begin_reads(self, calls: list[_Call], now: float) -> None:
-        """Start a group of single-key reads as one operation."""
-        operation = calls[0].operation
-        if len(calls) > 1:
-            operation = MergedRead([cast(GetOp, call.operation) for call in calls])
-        self._begin(operation, calls, now)
 
     def _begin(self, operation: Operation, calls: list[_Call], now: float) -> None:
         """Start an operation, and remember which calls are waiting for its result."""
@@ -261,11 +252,6 @@ class LoopSession:
             call.attempt = attempt
         if attempt.is_done:
             self._finish(attempt)
-
-    def _report_finished_calls(self) -> None:
-        for attempt in self.session.pop_finished():
-            if attempt in self._waiting:
-                self._finish(attempt)
 
     def _finish(self, attempt: Attempt) -> None:
         """End a finished attempt, and pass its result to the calls that wait for it."""

@@ -248,13 +248,10 @@ class Members:
         keys = renewed(self._keys)
         if keys is not self._keys:
             self._failures_count_from = now + OLD_KEYS_S
-            self._use_keys(keys)
-
-    def _use_keys(self, keys: CurveKeys) -> None:
-        self._keys = keys
-        self.has_changed = True
-        for link in self:
-            link.use_keys(keys)
+            self._keys = keys
+            self.has_changed = True
+            for link in self:
+                link.use_keys(keys)
 
     def _greet_others(self, now: float) -> None:
         """Greet all connected members, to see whether they accept a key that one has rejected."""
@@ -406,11 +403,10 @@ class Members:
             self._seed_wait_ends_at, now + MAX_SEEDS_S, self._map_needed_by
         )
         have_all_responded = all(link.cluster or link.failed_at or link.refusal for link in self)
-        if have_all_responded or now >= self._seed_wait_ends_at:
-            self._adopt_newest_seed_map(now)
+        if not have_all_responded and now < self._seed_wait_ends_at:
+            return
 
-    def _adopt_newest_seed_map(self, now: float) -> None:
-        """Make the newest of the maps that the seeds have sent the session's first map."""
+        # The wait is over. The newest of the seeds' maps becomes the session's first map.
         maps_by_link = self._seed_maps
         self._seed_maps = {}
         self.has_changed = True
@@ -571,17 +567,26 @@ class Members:
             return
 
         self.routed = router
-        self._redial_new_members(router)
-        self._assign_links(router)
-        self._close_unused_links()
 
-    def _redial_new_members(self, router: Router) -> None:
-        """Retry the connections to members that have come up since the previous map."""
+        # Retry the connections to members that have come up since the previous map.
         previous_version = self._routed_version or router.version
         self._routed_version = router.version
         for member in self._up_members():
             if member.since_version > previous_version and member.address in self.links:
                 self.links[member.address].redial()
+
+        self._assign_links(router)
+
+        # Once a member is connected, close the links that serve no member. Links to seeds that have
+        # not answered yet stay open.
+        used_links = set(self.by_node.values())
+        seeds = list(self._seeds)
+        if not any(link.is_ready for link in used_links):
+            return
+        for link in self:
+            is_unanswered_seed = not link.is_ready and link.address in seeds
+            if link not in used_links and not is_unanswered_seed:
+                self._close(link)
 
     def _assign_links(self, router: Router) -> None:
         """Choose the link for each member, which may be reachable at more than one address."""
@@ -606,21 +611,6 @@ class Members:
             if link.is_ready and self.by_node.get(node) is link:
                 chosen_links[node] = link
         self.by_node = chosen_links
-
-    def _close_unused_links(self) -> None:
-        """Close the links that serve no member, once at least one member is connected.
-
-        Links to seeds that have not answered yet stay open.
-        """
-        used_links = set(self.by_node.values())
-        seeds = list(self._seeds)
-        if not any(link.is_ready for link in used_links):
-            return
-
-        for link in self:
-            is_unanswered_seed = not link.is_ready and link.address in seeds
-            if link not in used_links and not is_unanswered_seed:
-                self._close(link)
 
     def _links_at_aliases(self, advertised: set[str]) -> dict[str, Link]:
         """Return, by member id, the working links to seeds that are not ``advertised`` in the map.
@@ -767,7 +757,15 @@ class Members:
 
         The call uses the result to extend its timeout, and to delay resending its requests.
         """
-        needed_links = self._links_awaited_by(attempt)
+        # Find the links on which the call waits. None stands for a link that is not open yet.
+        needed_links: list[Link | None]
+        has_no_particular_node = (
+            self.feed.router is None or isinstance(attempt.operation, MapOp) or not attempt.subcalls
+        )
+        if has_no_particular_node:
+            needed_links = [None, *self]
+        else:
+            needed_links = list(self._needed_links(attempt).values())
         ready_links = [link for link in needed_links if link is not None and link.is_ready]
 
         # If the call still lacks a connection, any link that is connecting may turn out to be the
@@ -803,15 +801,6 @@ class Members:
             quiet_at=max(quiet_times, default=-math.inf),
             slack_s=max([link.path.slack_s for link in relevant_links], default=0.0),
         )
-
-    def _links_awaited_by(self, attempt: Attempt) -> list[Link | None]:
-        """Return the links on which a call waits. None stands for a link that is not open yet."""
-        has_no_particular_node = (
-            self.feed.router is None or isinstance(attempt.operation, MapOp) or not attempt.subcalls
-        )
-        if has_no_particular_node:
-            return [None, *self]
-        return list(self._needed_links(attempt).values())
 
     # --- members that a call cannot reach -------------------------------------------------------
 
@@ -950,7 +939,8 @@ class Members:
             return f" through the proxy at {proxy}: {problem}"
 
         advice = ""
-        if self._has_only_one_address():
+        has_only_one_address = self.feed.router is None and len(self._addresses()) == 1
+        if has_only_one_address:
             advice += " (list several addresses, in case one node is down)"
         if self.feed.router is None and not self._is_all_loopback():
             advice += f". If the nodes are in another network, {REMEDIES}"
@@ -958,10 +948,6 @@ class Members:
 
     def _is_all_loopback(self) -> bool:
         return all(is_loopback(address.rpartition(":")[0].strip("[]")) for address in self.links)
-
-    def _has_only_one_address(self) -> bool:
-        """Whether the user gave one address, and no map has named others."""
-        return self.feed.router is None and len(self._addresses()) == 1
 
     def _no_map_error(self) -> TierclusterError:
         """Build the error for a call that has timed out before any node sent a tier map."""

@@ -283,7 +283,10 @@ class _ProcessSockets:
         """Create a session that connects on first use, and is closed when garbage-collected."""
         context = self._contexts.get("ours")
         if context is None:
-            context = self._adopt_context(new_context(has_many=True))
+            candidate = new_context(has_many=True)
+            context = self._contexts.setdefault("ours", candidate)
+            if context is not candidate:  # Another thread has created a context first.
+                candidate.term()
 
         # Each session has its own handle to the context, through which its sockets can be closed.
         handle = share(context)
@@ -291,16 +294,6 @@ class _ProcessSockets:
         weakref.finalize(session, self.close, handle).atexit = False
         self._sessions_by_handle[handle] = weakref.ref(session)
         return session
-
-    def _adopt_context(self, candidate: Context) -> Context:
-        """Adopt a newly created ZeroMQ context, and return the context that this process uses.
-
-        If another thread has created one first, ``candidate`` is terminated instead.
-        """
-        context = self._contexts.setdefault("ours", candidate)
-        if context is not candidate:
-            candidate.term()
-        return context
 
     def sessions(self) -> list[Session]:
         """Return the sessions that have been neither closed nor garbage-collected."""
@@ -463,7 +456,13 @@ class SharedSession:
     def _run_iteration(self, session: Session, now: float) -> None:
         """Begin the queued calls, send and receive, and report the calls that have finished."""
         while call := self._pop_call():
-            self._begin_or_cancel(session, call, now)
+            # Begin the call, or end it if it was withdrawn or is already done.
+            if call.attempt is None and not call.is_withdrawn:
+                call.attempt = session.begin(call.operation, now, call.operation.until, pumps=False)
+                self._waiting[call.attempt] = call
+            if call.attempt is not None and (call.is_withdrawn or call.attempt.is_done):
+                self._finish_call(session, call.attempt)
+
         session.pump_or_fail(now)
         for attempt in session.pop_finished():
             self._finish_call(session, attempt)
@@ -473,14 +472,6 @@ class SharedSession:
             return self._inbox.popleft()
         except IndexError:
             return None
-
-    def _begin_or_cancel(self, session: Session, call: SharedCall, now: float) -> None:
-        """Begin a call from the inbox, or end it if it was withdrawn or is already done."""
-        if call.attempt is None and not call.is_withdrawn:
-            call.attempt = session.begin(call.operation, now, call.operation.until, pumps=False)
-            self._waiting[call.attempt] = call
-        if call.attempt is not None and (call.is_withdrawn or call.attempt.is_done):
-            self._finish_call(session, call.attempt)
 
     def _finish_call(self, session: Session, attempt: Attempt) -> None:
         """End a call and report the result to its caller, unless that has been done already."""

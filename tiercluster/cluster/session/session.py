@@ -282,7 +282,28 @@ class Session:
             subsets_to_send.insert(0, exit_reason.omitted_keys)
             del unanswered[0]
         attempt = self._new_attempt(operation, now, deadline, subsets_to_send)
-        self._leave_fast_path(attempt, unanswered, exit_reason, clock())
+        now = clock()
+
+        router = self.feed.router  # The fast path applies no map, so this has routed the requests.
+        assert router is not None
+        for request in unanswered:
+            link = request.link
+            member = router.tier_map.member(link.node)
+            sent = Sent(link.node, request.rid, request.link_epoch, request.deadline_ms)
+            subcall = attempt.resume(request.subset, member, sent, now)
+            self._expect_reply(link, attempt, subcall, now)
+        self._register(attempt)
+
+        # Handle whatever has arrived in place of the reply to the first request.
+        if exit_reason.unexpected_reply is not None:
+            link = unanswered[0].link
+            # The member did reply. A link that seems silent would never be asked for the map.
+            link.silent_since = None
+            self._dispatch(link, exit_reason.unexpected_reply, now)
+        if exit_reason.decode_error:
+            self._handle_invalid_reply(unanswered[0].link, exit_reason.decode_error)
+
+        self._first_pump(attempt, now)
         return attempt
 
     def _encode_first_request(
@@ -345,37 +366,6 @@ class Session:
             return _FastPathExit(omitted_keys=omitted_keys)
         return None
 
-    def _leave_fast_path(
-        self,
-        attempt: Attempt,
-        unanswered: list[_FastRequest],
-        exit_reason: _FastPathExit,
-        now: float,
-    ) -> None:
-        """Hand a call's unanswered requests to the retry state machine ``attempt``.
-
-        ``exit_reason`` says what went wrong while waiting for the reply to the first request.
-        """
-        router = self.feed.router  # The fast path applies no map, so this has routed the requests.
-        assert router is not None
-        for request in unanswered:
-            link = request.link
-            member = router.tier_map.member(link.node)
-            sent = Sent(link.node, request.rid, request.link_epoch, request.deadline_ms)
-            subcall = attempt.resume(request.subset, member, sent, now)
-            self._expect_reply(link, attempt, subcall, now)
-        self._register(attempt)
-
-        if exit_reason.unexpected_reply is not None:
-            link = unanswered[0].link
-            # The member did reply. A link that seems silent would never be asked for the map.
-            link.silent_since = None
-            self._dispatch(link, exit_reason.unexpected_reply, now)
-        if exit_reason.decode_error:
-            self._handle_invalid_reply(unanswered[0].link, exit_reason.decode_error)
-
-        self._first_pump(attempt, now)
-
     # --- what both paths share --------------------------------------------------------------------
 
     def _without_files_if_slow(self, fields: Fields, node: str) -> Fields:
@@ -423,31 +413,26 @@ class Session:
         attempt = self._new_attempt(operation, now, deadline)
         if self.feed.router is None:
             self.members.limit_seed_wait(now, deadline)
+
         if isinstance(operation, MapOp):
-            self._begin_map_call(attempt, operation, now)
+            # If the call names a key whose owner is connected, the map that we have is good enough.
+            key = operation.unless_owner_of
+            router = self.feed.router
+            owner = router.owner_of(key) if key and router else None
+            link = self.members.by_node.get(owner or "")
+
+            if link is not None and link.is_up:
+                self._complete_map_call(attempt, link)
+            else:
+                # The reply to the next renewal of the subscription will complete the call.
+                operation.asked_after = self.members.last_rid
+                self.members.renew_by(now)
 
         if not attempt.is_done:
             self._register(attempt)
             if pumps:
                 self._first_pump(attempt, now)
         return attempt
-
-    def _begin_map_call(self, attempt: Attempt, operation: MapOp, now: float) -> None:
-        """Start a call that asks for the tier map.
-
-        If the call names a key whose owner is connected, the map that we have is good enough.
-        """
-        key = operation.unless_owner_of
-        router = self.feed.router
-        owner = router.owner_of(key) if key and router else None
-        link = self.members.by_node.get(owner or "")
-
-        if link is not None and link.is_up:
-            self._complete_map_call(attempt, link)
-        else:
-            # The reply to the next renewal of the subscription will complete the call.
-            operation.asked_after = self.members.last_rid
-            self.members.renew_by(now)
 
     def _new_attempt(
         self,
@@ -600,18 +585,22 @@ class Session:
             self.members.note_quorum(link, reply, now)
             return
 
-        polling_since = self._oldest_call_began_at(now)
+        # Replies have been read promptly since the oldest waiting call began.
+        polling_since = next((attempt.began for attempt in self._attempts.values()), now)
         was_internal_request = self.members.pop_internal_request(reply.rid, now, polling_since)
-        if was_internal_request:
-            self._apply_map(link, reply)
-            self._complete_map_calls(link, reply.rid)
-            self.members.note_quorum(link, reply, now)
-        else:
+        if not was_internal_request:
             self.counts.late_answers += 1
+            return
 
-    def _oldest_call_began_at(self, now: float) -> float:
-        """Return when the oldest waiting call began. Since then, replies were read promptly."""
-        return next((attempt.began for attempt in self._attempts.values()), now)
+        self._apply_map(link, reply)
+        if self.feed.router is not None:
+            # Complete the calls that wait for a fresh map, if they began before this request.
+            for attempt in self._attempts.values():
+                operation = attempt.operation
+                if isinstance(operation, MapOp) and reply.rid > operation.asked_after:
+                    self._complete_map_call(attempt, link)
+            self.members.has_changed = True
+        self.members.note_quorum(link, reply, now)
 
     def _handle_answer(
         self, link: Link, reply: Reply, attempt: Attempt, subcall: Subcall, now: float
@@ -628,7 +617,10 @@ class Session:
 
         # Update what we know about the speed of the link.
         if subcall.large_bytes:
-            self._note_large_write(link, subcall, now)
+            # A retry may have been sent without its body, so only a first try shows the speed.
+            if subcall.tries == 1 and not subcall.is_asking:
+                link.note_write(subcall.large_bytes, now - subcall.sent_at)
+            self.members.has_changed = True  # There is room in the window again.
         elif now > subcall.sent_at + TARGET_S and self._is_part_of_burst(attempt, subcall):
             link.pulse.note_progress(now)
         is_distant = link.path.slack_s > 0
@@ -672,13 +664,6 @@ class Session:
                 )
         return self._small_bytes_by_node
 
-    def _note_large_write(self, link: Link, subcall: Subcall, now: float) -> None:
-        """Measure the link's speed by an answered large write, and let waiting writes proceed."""
-        # A retry may have been sent without its body, so only a first try shows the speed.
-        if subcall.tries == 1 and not subcall.is_asking:
-            link.note_write(subcall.large_bytes, now - subcall.sent_at)
-        self.members.has_changed = True  # There is room in the window again.
-
     def _note_slow_answer(
         self, link: Link, reply: Reply, attempt: Attempt, subcall: Subcall, now: float
     ) -> None:
@@ -714,19 +699,6 @@ class Session:
             self.members.apply_map(link, reply)
         except ProtocolError as error:
             self._handle_invalid_reply(link, str(error))
-
-    def _complete_map_calls(self, link: Link, rid: int) -> None:
-        """Complete the calls that wait for a fresh tier map, as request ``rid`` is answered.
-
-        Only calls that began before that request was sent are completed.
-        """
-        if self.feed.router is None:
-            return
-        for attempt in self._attempts.values():
-            operation = attempt.operation
-            if isinstance(operation, MapOp) and rid > operation.asked_after:
-                self._complete_map_call(attempt, link)
-        self.members.has_changed = True
 
     def _complete_map_call(self, attempt: Attempt, link: Link) -> None:
         attempt.operation.answered_by = link.node
