@@ -178,13 +178,11 @@ class DecompressingDownload(Download):
             decompressor.stop()
 
         if not is_whole_value:
-            self._keep_last_piece(buffer, download_range.start)
-
-    def _keep_last_piece(self, buffer: memoryview, stored_offset: int) -> None:
-        """Keep the last piece of the bytes downloaded from ``stored_offset``, for the next read."""
-        piece_starts = pieces(0, len(buffer))
-        last_start = piece_starts[-1]
-        self._latest_piece = _StoredPiece(stored_offset + last_start, bytes(buffer[last_start:]))
+            # Keep the last piece of the downloaded bytes for the next read.
+            piece_starts = pieces(0, len(buffer))
+            last_start = piece_starts[-1]
+            last_piece = bytes(buffer[last_start:])
+            self._latest_piece = _StoredPiece(download_range.start + last_start, last_piece)
 
     def _fetch_index(self) -> Procedure[Index]:
         """Return the index of the frames, which the first call downloads."""

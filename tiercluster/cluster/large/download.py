@@ -314,9 +314,17 @@ class Download:
         jobs = [download.job for download in downloads]
         yield from self._transfer.run_jobs(jobs, while_waiting, watches_speed=True)
 
-        # The speed of an abandoned member was recorded when it was abandoned.
+        # Record each member's speed. For an abandoned member, that has been done already.
         abandoned_in_this_round = self._abandoned_as_slow - abandoned_before
-        self._note_speeds(downloads, already_noted=abandoned_in_this_round)
+        now = monotonic()
+        for node, node_downloads in _group_by_member(downloads).items():
+            speed = self._measure(node, node_downloads, now)
+            has_failed = any(download.job.error for download in node_downloads)
+            # A quick failure must not make the member look fast.
+            is_meaningful = speed.seconds > 0 and not (has_failed and speed.is_fast)
+            if is_meaningful and node not in abandoned_in_this_round:
+                self._speeds.note(node, speed, now)
+
         yield from note_any_progress()
 
     def _request_range(
@@ -406,17 +414,6 @@ class Download:
                 self._abandoned_as_slow.add(node)
                 self._speeds.note(node, speed, now)
                 self._transfer.restart_timeouts()
-
-    def _note_speeds(self, downloads: list[_Receiving], already_noted: set[str]) -> None:
-        """Record the speed of each member in a finished round, except those ``already_noted``."""
-        now = monotonic()
-        for node, node_downloads in _group_by_member(downloads).items():
-            speed = self._measure(node, node_downloads, now)
-            has_failed = any(download.job.error for download in node_downloads)
-            # A quick failure must not make the member look fast.
-            is_meaningful = speed.seconds > 0 and not (has_failed and speed.is_fast)
-            if is_meaningful and node not in already_noted:
-                self._speeds.note(node, speed, now)
 
     def _measure(self, node: str, downloads: list[_Receiving], now: float) -> Measurement:
         """Return what a member's concurrent jobs have delivered together."""

@@ -314,19 +314,6 @@ class Transfer:
         """Whether the caller prefers a miss to a long wait, and the bytes have moved too slowly."""
         return self._prefers_miss and self._hurried_allowance.is_spent
 
-    def _check_allowance(self) -> None:
-        """Raise if the bytes move too slowly for a caller that prefers a miss to a long wait."""
-        if not self._is_out_of_allowance:
-            return
-        text = (
-            "the transfer of a large value has stalled, or is slower than 1 MiB per timeout "
-            f"({self._context.timeout:g} s), because a disk or the network is busy or slow. To "
-            'wait longer, increase timeout=, or do not use on_error="miss"'
-        )
-        if self._can_store_inline:
-            raise DiskTooSlow(text)
-        raise Stalled(text)
-
     def note_failure(self, node: str, error: TierclusterError) -> None:
         """Record that a member has failed, so that it is tried last from now on."""
         has_other_members = len(self.placement.up) > 1
@@ -349,7 +336,15 @@ class Transfer:
         The pause doubles each time. If it would outlast the progress timeout, the most recent error
         is raised instead.
         """
-        self._check_allowance()
+        if self._is_out_of_allowance:
+            text = (
+                "the transfer of a large value has stalled, or is slower than 1 MiB per timeout "
+                f"({self._context.timeout:g} s), because a disk or the network is busy or slow. To "
+                'wait longer, increase timeout=, or do not use on_error="miss"'
+            )
+            if self._can_store_inline:
+                raise DiskTooSlow(text)
+            raise Stalled(text)
 
         if self._backoff_s > 0:
             self._timeout_left_s -= self._backoff_s
@@ -527,31 +522,29 @@ class Transfer:
             else:  # The node has granted no transfer, so the channel is still idle.
                 self._context.channels.add(pool_key, idle_channel, started_at)
 
-        self._note_relayed_bytes(request, sent_bytes=len(body), seconds=monotonic() - started_at)
-        self._note_member_state(node, answer.state)
-        return answer, request.body
-
-    def _note_relayed_bytes(self, answered: PartOp, *, sent_bytes: int, seconds: float) -> None:
-        """Account for any bytes of the value that a request or its reply has carried."""
+        # Account for any bytes of the value that the request or its reply has carried.
+        sent_bytes = len(body)
+        seconds = monotonic() - started_at
         if sent_bytes:
-            self._adapt_relay_size(answered.path, sent_bytes, seconds)
+            self._adapt_relay_size(request.path, sent_bytes, seconds)
 
-        relayed_bytes = sent_bytes + len(answered.body)
+        relayed_bytes = sent_bytes + len(request.body)
         if relayed_bytes:
-            waited_s = max(seconds - answered.path.slack_s, 0.0)
+            waited_s = max(seconds - request.path.slack_s, 0.0)
             self._hurried_allowance.spend(waited_s, relayed_bytes)
 
-    def _note_member_state(self, node: str, state: int) -> None:
-        """Allow more time if a member has answered that it is busy, or record its failed disk."""
-        if state == PartState.QUEUED:
+        # Allow more time if the member is busy, or record that its disk has failed.
+        if answer.state == PartState.QUEUED:
             self._timeout_left_s = self._context.timeout
-        elif state == PartState.BUSY:
+        elif answer.state == PartState.BUSY:
             self._extend_timeout()
             if self._can_store_inline:
                 self._give_up_if_still_busy(node)
-        elif state == PartState.FAILED:
+        elif answer.state == PartState.FAILED:
             error = Unavailable(f"the disk of {node} is failing or overloaded")
             self._note_disk_failure(node, error)
+
+        return answer, request.body
 
     # --- channels ---------------------------------------------------------------------------------
 
@@ -622,33 +615,12 @@ class Transfer:
 
         # If the caller prefers a miss to a long wait, this thread must stay free to stop slow jobs.
         inline_count = 1 if is_brief and not self._prefers_miss else 0
-        yield from self._supervise(jobs, while_waiting, inline_count, interval_s)
-
-        if all(job.error for job in jobs):  # no job succeeded, so the time counts as lost
-            self._timeout_left_s -= monotonic() - max(started_at, self._progress_at)
-
-        # Successful jobs come first, because recording a failure may raise.
-        for job in sorted(jobs, key=lambda job: job.error is not None):
-            self._note_outcome(job, monotonic())
-
-    def _supervise(
-        self,
-        jobs: Sequence[PartTransfer],
-        while_waiting: Callable[[], Procedure[None]],
-        inline_count: int,
-        interval_s: float,
-    ) -> Procedure[None]:
-        """Start the jobs, and check on them every ``interval_s`` until all have ended.
-
-        The first ``inline_count`` jobs run without a thread of their own.
-
-        A caller that prefers a miss to a long wait has an allowance of time, which waiting uses up
-        and moving bytes refills. If the allowance runs out, all jobs are abandoned.
-        """
         meter = _AllowanceMeter(jobs)
         start_jobs = partial(_run_together, jobs, inline_count=inline_count, seconds=interval_s)
         running_threads = yield ChannelWork(start_jobs)
 
+        # Check on the jobs until all have ended. A caller that prefers a miss to a long wait has an
+        # allowance of time, which waiting uses up and moving bytes refills.
         while running_threads:
             if not self._is_out_of_allowance:
                 meter.charge(self._hurried_allowance, monotonic())
@@ -665,6 +637,13 @@ class Transfer:
         # would refill the allowance and the transfer would go on.
         if not self._is_out_of_allowance:
             meter.charge(self._hurried_allowance, monotonic())
+
+        if all(job.error for job in jobs):  # no job succeeded, so the time counts as lost
+            self._timeout_left_s -= monotonic() - max(started_at, self._progress_at)
+
+        # Successful jobs come first, because recording a failure may raise.
+        for job in sorted(jobs, key=lambda job: job.error is not None):
+            self._note_outcome(job, monotonic())
 
     def _note_outcome(self, job: PartTransfer, now: float) -> None:
         """Record how a job has ended, and keep its channel for reuse if it has succeeded."""

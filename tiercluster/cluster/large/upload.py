@@ -412,7 +412,12 @@ class Upload:
         """Split the next bytes of the value into parts, and upload all copies of those parts."""
         yield from self._begin_and_check_size(content.end)
         if self._part_bytes is None:
-            self._part_bytes = self._choose_part_bytes(content.end, is_whole_value)
+            assert self._disks is not None
+            if is_whole_value:
+                self._part_bytes = _split_evenly(content.end, self._disks.part_pieces)
+            else:  # More bytes will follow, so these must fill whole parts.
+                piece_count = len(pieces(0, content.end))
+                self._part_bytes = bytes_of(min(piece_count, self._disks.part_pieces))
 
         parts = self._split_into_parts(content, self._part_bytes)
         self.size_bytes = content.end
@@ -481,24 +486,11 @@ class Upload:
 
         self._transfer.restart_timeouts()
         yield from self._renew_if_due()
-        jobs = yield from self._request_channels(outgoing, send)
-        yield from self._transfer.run_jobs(jobs, self._while_sending, is_brief=self._is_brief)
 
-        for job in jobs:
-            if job.error is None:
-                outgoing.written[job.node] = part_bytes
-                self._note_upload_advanced()
-
-    def _request_channels(
-        self, outgoing: _OutgoingPart, send: Callable[[Channel], None]
-    ) -> Procedure[list[PartTransfer]]:
-        """Ask the part's nodes for channels, and return a job that runs ``send`` on each one.
-
-        Nodes that have failed, refuse the part or offer no channel are skipped.
-        """
-        part = outgoing.part
+        # Ask the part's nodes for channels. Skip those that have failed, refuse the part or offer
+        # no channel.
         max_copies = 1 if self._is_far else MAX_CHANNELS
-        jobs = []
+        jobs: list[PartTransfer] = []
         for node in self._nodes_to_send_to(outgoing)[:max_copies]:
             if self._transfer.via(node) is not Via.CHANNEL or self._transfer.has_failed(node):
                 continue
@@ -509,10 +501,16 @@ class Upload:
                 continue
 
             outgoing.note_contacted(node)
-            job = self._transfer.create_job(node, answer.ticket, send, is_write=True)
-            if job is not None:
-                jobs.append(job)
-        return jobs
+            new_job = self._transfer.create_job(node, answer.ticket, send, is_write=True)
+            if new_job is not None:
+                jobs.append(new_job)
+
+        yield from self._transfer.run_jobs(jobs, self._while_sending, is_brief=self._is_brief)
+
+        for job in jobs:
+            if job.error is None:
+                outgoing.written[job.node] = part_bytes
+                self._note_upload_advanced()
 
     @property
     def _likely_total_bytes(self) -> int:
@@ -595,16 +593,6 @@ class Upload:
                 outgoing.written[node] = outgoing.part.size_bytes
         return PartState.ARRIVING in states or PartState.STORED in states
 
-    def _choose_part_bytes(self, size_bytes: int, is_whole_value: bool) -> int:
-        """Return a part size in bytes that splits the value into files of about equal size.
-
-        If more bytes will follow the first ``size_bytes``, those must fill whole parts.
-        """
-        assert self._disks is not None
-        if is_whole_value:
-            return _split_evenly(size_bytes, self._disks.part_pieces)
-        return bytes_of(min(len(pieces(0, size_bytes)), self._disks.part_pieces))
-
     def _nodes_to_send_to(self, outgoing: _OutgoingPart) -> list[str]:
         """Return the members to which the part must still be sent.
 
@@ -677,7 +665,10 @@ class Upload:
         yield from self._transfer.run_jobs(jobs, self._while_sending, is_brief=self._is_brief)
 
         for job, outgoing in uploads:
-            self._note_moved(job.node, outgoing, job.moved_bytes)
+            # An attempt is progress if it has sent more of the part than any earlier attempt.
+            if job.moved_bytes > outgoing.max_sent_bytes[job.node]:
+                outgoing.max_sent_bytes[job.node] = job.moved_bytes
+                self._note_upload_advanced()
             if job.error is None:
                 outgoing.written[job.node] = outgoing.part.size_bytes
 
@@ -773,12 +764,6 @@ class Upload:
             raise NotKept(LOST)
         elif state == PartState.NOT_WORTH_IT:
             raise NotKept(NOT_WORTH)
-
-    def _note_moved(self, node: str, outgoing: _OutgoingPart, moved_bytes: int) -> None:
-        """Count an attempt as progress if it has sent more of the part than any earlier attempt."""
-        if moved_bytes > outgoing.max_sent_bytes[node]:
-            outgoing.max_sent_bytes[node] = moved_bytes
-            self._note_upload_advanced()
 
     def _note_upload_advanced(self) -> None:
         """Restart the timeouts of this upload, and of the uploads that are queued behind it."""
