@@ -205,11 +205,6 @@ class ClusterStore(Store):
         candidates = [router for router in (*routers, self._router) if router is not None]
         self._router = max(candidates, key=lambda router: router.version, default=None)
 
-    def _forget_outages(self) -> None:
-        """Mark the members as reachable, so that calls wait for them instead of failing early."""
-        for session in self._sessions():
-            session.forget_outages()
-
     # --- health and durability ------------------------------------------------------------------
 
     def probe(self, space: Space) -> Procedure[Hashable]:
@@ -227,7 +222,10 @@ class ClusterStore(Store):
         with suppress(AccessDenied):  # A denial also shows that the node answers.
             yield read
 
-        self._forget_outages()
+        # The members are reachable, so calls should wait for them instead of failing early.
+        for session in self._sessions():
+            session.forget_outages()
+
         newest_router = router_of(read) or router
         return newest_router.tier_map.identity
 

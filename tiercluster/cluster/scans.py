@@ -101,9 +101,16 @@ class SlotCursor:
         """
         router = self._router
         if router is None:
-            router = yield from _known_router(self._prefix)
+            # Take the client's routing table, without asking a node if it is connected already. The
+            # table may be out of date, which `_ask_owner` finds out.
+            map_request = MapOp(unless_owner_of=self._prefix)
+            yield map_request
+            assert map_request.router is not None
+            router = map_request.router
+
         first_slot = self._unfinished_slots[0]
-        cursor = self._cursor_by_begun_slot.get(first_slot, _start_of(first_slot))
+        start_of_slot = first_slot << POSITION_BITS
+        cursor = self._cursor_by_begun_slot.get(first_slot, start_of_slot)
         node = router.owner(first_slot)
         if node is None:
             raise Unavailable(_NO_SERVING_MEMBER)
@@ -173,22 +180,6 @@ def _is_in_full_service(member: Member) -> bool:
         for record in member.tiers
     )
     return member.lifecycle is MemberState.SERVING and has_working_tiers and not is_behind
-
-
-def _start_of(slot: int) -> int:
-    """Return the cursor that points to the beginning of a slot."""
-    return slot << POSITION_BITS
-
-
-def _known_router(prefix: bytes) -> Procedure[Router]:
-    """Get the client's routing table, without asking a node if it is connected already.
-
-    The table may be out of date, which `_ask_owner` finds out.
-    """
-    operation = MapOp(unless_owner_of=prefix)
-    yield operation
-    assert operation.router is not None
-    return operation.router
 
 
 def _fetch_router(prefix: bytes) -> Procedure[Router]:

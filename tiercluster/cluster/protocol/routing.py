@@ -142,18 +142,17 @@ def _preference_lists(nodes: RingEntries) -> Choices:
     if not nodes:
         return ((),) * SLOTS
 
-    orders_by_slot = _order_by_score(nodes)
+    # For each slot, list the indices into `nodes` from the best score to the worst.
+    scores_by_slot = zip(*_scores_by_node(nodes), strict=True)
+    indices = range(len(nodes))
+    orders_by_slot = [
+        sorted(indices, key=scores.__getitem__, reverse=True) for scores in scores_by_slot
+    ]
+
     _balance_first_choices(orders_by_slot, nodes)
 
     names = [name for name, _, _, _ in nodes]
     return tuple([tuple([names[index] for index in order]) for order in orders_by_slot])
-
-
-def _order_by_score(nodes: RingEntries) -> list[list[int]]:
-    """Return, for each slot, the indices into ``nodes`` from the best score to the worst."""
-    scores_by_slot = zip(*_scores_by_node(nodes), strict=True)
-    indices = range(len(nodes))
-    return [sorted(indices, key=scores.__getitem__, reverse=True) for scores in scores_by_slot]
 
 
 def _balance_first_choices(orders_by_slot: list[list[int]], nodes: RingEntries) -> None:
@@ -476,7 +475,13 @@ def _holders_with_lagging_replicas(
 
         # Nodes that lag or have no disk do not count as copies.
         uncounted = lagging | cluster.excluded_disks
-        copies = _copies_to_span_domains(cluster, domains, preference, uncounted)
+        copies = cluster.copies
+        if domains:  # The slot may need more copies than usual, to reach another zone or host.
+            counted = (
+                node for node in preference if node in cluster.serving and node not in uncounted
+            )
+            candidates = list(islice(counted, cluster.copies + EXTRA_HOLDERS))
+            copies = domains.needed(candidates, cluster.copies)
 
         # List the holders and then the future holders, without those that the owner cannot reach.
         unreachable = unreachable_by_owner.get(owner, ())
@@ -501,21 +506,6 @@ def _lagging_in_slot(
     """
     owners_so_far = preference[: preference.index(owner) + 1]
     return {node for source in owners_so_far for node in lagging_by_owner.get(source, ())}
-
-
-def _copies_to_span_domains(
-    cluster: _ClusterState,
-    domains: Domains | None,
-    preference: tuple[str, ...],
-    uncounted: set[str],
-) -> int:
-    """Return how many copies a slot needs: more than usual, to reach another zone or host."""
-    if not domains:
-        return cluster.copies
-
-    counted = (node for node in preference if node in cluster.serving and node not in uncounted)
-    candidates = list(islice(counted, cluster.copies + EXTRA_HOLDERS))
-    return domains.needed(candidates, cluster.copies)
 
 
 @lru_cache(CACHED_RINGS)
