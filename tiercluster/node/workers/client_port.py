@@ -375,7 +375,12 @@ class ClientPort:
         if not is_first_request:
             return
 
-        descriptors = self._descriptors_by_application()
+        # Group the connections that are within the port's limit by application, oldest first.
+        descriptors: dict[int, list[int]] = {}
+        for other in connections:
+            if other not in connections.without_room:
+                application = self._application_of(connections.keys.get(other, b""))
+                descriptors.setdefault(application, []).append(other)
         descriptors.pop(TRUSTED, None)  # The links between nodes are never displaced.
         connection_counts = {application: len(fds) for application, fds in descriptors.items()}
 
@@ -384,16 +389,6 @@ class ClientPort:
             busiest = busier_applications[0]
             oldest_descriptor = descriptors[busiest][0]
             connections.displace(old=oldest_descriptor, new=descriptor)
-
-    def _descriptors_by_application(self) -> dict[int, list[int]]:
-        """Group the connections that are within the port's limit by application, oldest first."""
-        connections = self.connections
-        descriptors: dict[int, list[int]] = {}
-        for descriptor in connections:
-            if descriptor not in connections.without_room:
-                application = self._application_of(connections.keys.get(descriptor, b""))
-                descriptors.setdefault(application, []).append(descriptor)
-        return descriptors
 
     def count_unread_requests(self, now: float) -> list[bytes]:
         """Measure the requests that ZeroMQ is buffering, to enforce the limits on their memory.
@@ -545,7 +540,15 @@ class KeyAuthorizer:
             return False
 
         if not is_admitted and self._is_warning_due():
-            self._log_unknown_key(key)
+            owner = self._find_owner_on_disk(key)
+            remedy = f"kill -HUP {os.getpid()}"  # makes this process reload its keys
+            if not owner:
+                owner = "somebody"
+                remedy = (
+                    f"if you trust its owner, copy the .key file into {self._directory}, "
+                    f"then {remedy}"
+                )
+            log.warning("key_not_known", whose=owner, key=key.decode(), remedy=remedy)
         return is_admitted
 
     def _admit_if_added(self, key: bytes) -> bool:
@@ -577,16 +580,6 @@ class KeyAuthorizer:
             return False
         self._next_warning_at = now + UNKNOWN_KEY_WARNING_INTERVAL_S
         return True
-
-    def _log_unknown_key(self, key: bytes) -> None:
-        owner = self._find_owner_on_disk(key)
-        remedy = f"kill -HUP {os.getpid()}"  # makes this process reload its keys
-        if not owner:
-            owner = "somebody"
-            remedy = (
-                f"if you trust its owner, copy the .key file into {self._directory}, then {remedy}"
-            )
-        log.warning("key_not_known", whose=owner, key=key.decode(), remedy=remedy)
 
     def _find_owner_on_disk(self, key: bytes) -> str | None:
         """Return the node that has this key according to the credentials directory, or None.

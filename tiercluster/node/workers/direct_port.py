@@ -277,8 +277,10 @@ class DirectPort:
                 continue
             if self._unauthenticated is None or source.is_authenticated:
                 queue[source] = events
-            else:
-                self._queue_unauthenticated(source)
+            elif not source.is_closed:
+                # This queue gets limited time, so that strangers cannot slow the other clients.
+                self._watch(source, may_read=False)  # Stop polling it while it is queued.
+                self._unauthenticated_queue[source] = None
 
         # Serve the queue. Clients that do not fit into the time slice wait for the next turn.
         if queue:
@@ -289,7 +291,13 @@ class DirectPort:
                     break
 
         if self in ready:  # The poller reports the listening socket as this port.
-            self._on_listener_ready()
+            # Accept new connections now or, with keys, in the time for unauthenticated clients.
+            if self._unauthenticated is None:
+                self._accept(ACCEPTS_PER_TURN)
+            else:
+                self._watch_listener(NO_EVENTS)
+                self._unauthenticated_queue[None] = None
+
         if now >= self._next_housekeeping_at:
             self._do_housekeeping(now)
 
@@ -297,20 +305,6 @@ class DirectPort:
         if self._unauthenticated_queue:
             next_turn_at = self._serve_unauthenticated(now)
         self.due = AT_ONCE if queue else next_turn_at
-
-    def _queue_unauthenticated(self, client: TcpClient) -> None:
-        """Put a client into a queue with limited time, so that strangers cannot slow others."""
-        if not client.is_closed:
-            self._watch(client, may_read=False)  # Stop polling it while it is queued.
-            self._unauthenticated_queue[client] = None
-
-    def _on_listener_ready(self) -> None:
-        """Accept new connections now or, with keys, in the time for unauthenticated clients."""
-        if self._unauthenticated is None:
-            self._accept(ACCEPTS_PER_TURN)
-        else:
-            self._watch_listener(NO_EVENTS)
-            self._unauthenticated_queue[None] = None
 
     def _serve_unauthenticated(self, now: float) -> float:
         """Serve the clients that have not authenticated yet, and return when to continue.
@@ -330,27 +324,19 @@ class DirectPort:
             if oldest_client is None:  # None stands for the listening socket.
                 self._watch_listener(READ)  # Poll it again, now that it has left the queue.
                 self._accept(max_connections=1)
+            elif not unauthenticated.may_read(oldest_client):  # It has had too many reads.
+                self._drop_and_report(oldest_client, reason="unknown")
             else:
-                self._continue_handshake(oldest_client, unauthenticated)
+                self._watch(oldest_client, may_read=True)
+                self._serve(oldest_client, READ)
+                if oldest_client.is_authenticated:
+                    unauthenticated.remove(oldest_client)
 
             unauthenticated.spend(time.thread_time() - cpu_time_before, now)
 
         if queue:
             return min(unauthenticated.due, self._next_housekeeping_at)
         return self._next_housekeeping_at
-
-    def _continue_handshake(
-        self, client: TcpClient, unauthenticated: UnauthenticatedConnections[TcpClient]
-    ) -> None:
-        """Read from a client that has yet to authenticate, or drop it after too many reads."""
-        if not unauthenticated.may_read(client):
-            self._drop_and_report(client, reason="unknown")
-            return
-
-        self._watch(client, may_read=True)
-        self._serve(client, READ)
-        if client.is_authenticated:
-            unauthenticated.remove(client)
 
     def _serve(self, client: TcpClient, events: int) -> None:
         """Start a client's waiting requests, read its new ones, and send its answers."""
@@ -433,22 +419,18 @@ class DirectPort:
             self._counters["forbidden"] += 1
             return False
 
-        self._make_room()  # If the port is full, this drops an unauthenticated connection.
+        # Drop the oldest unauthenticated connection, if the new one would exceed a limit.
+        unauthenticated = self._unauthenticated
+        if unauthenticated:
+            oldest = unauthenticated.oldest
+            is_at_limit = unauthenticated.is_full or len(self._clients) >= self._limit
+            if oldest and is_at_limit:
+                self._drop_and_report(oldest, reason="unknown")
+
         if len(self._clients) >= self._limit:
             self._counters["direct_clients_refused"] += 1
             return False
         return True
-
-    def _make_room(self) -> None:
-        """Drop the oldest unauthenticated connection, if a new one would exceed a limit."""
-        unauthenticated = self._unauthenticated
-        if not unauthenticated:
-            return
-
-        oldest = unauthenticated.oldest
-        is_at_limit = unauthenticated.is_full or len(self._clients) >= self._limit
-        if oldest and is_at_limit:
-            self._drop_and_report(oldest, reason="unknown")
 
     def _add_client(self, connection: socket.socket, address: str) -> None:
         """Set up a connection that was just accepted, and start polling it."""

@@ -57,7 +57,7 @@ from tiercluster.node.monitoring.page.monitoring import OWN_ONLY, liveness, metr
 from tiercluster.node.monitoring.page.round_robin import RoundRobin
 from tiercluster.node.monitoring.quota_events import with_namespace_names
 from tiercluster.platforms.socket_owners import is_from_own_user
-from tiercluster.tiermap import Member, NodeState, TierMap
+from tiercluster.tiermap import NodeState, TierMap
 
 from .function_counts import NO_FUNCTIONS, FunctionCounts
 
@@ -447,7 +447,16 @@ class StatusPage:
         with self._lock:
             self._last_viewed_at = monotonic()
             if self._last_viewed_at - self._usage_at >= USAGE_TTL_S:
-                self._refresh_usage()
+                # Ask the next batch of members for their usage, and rebuild the cached document.
+                view = self._view()
+                rotation = self._usage_rotation
+                batch = rotation.next_batch(view.map)
+                rotation.record_answers(batch, self._members.usages(batch))
+
+                self._usage = usage_document(
+                    view, rotation.statuses, rotation.unasked, self.hides_names
+                )
+                self._usage_at = monotonic()
             return self._usage
 
     def functions(self) -> bytes:
@@ -455,16 +464,6 @@ class StatusPage:
         if self.hides_names:
             return json.dumps(NO_FUNCTIONS).encode()
         return json.dumps(self._functions.latest(self._view())).encode()
-
-    def _refresh_usage(self) -> None:
-        """Ask the next batch of members for their usage, and rebuild the cached document."""
-        view = self._view()
-        rotation = self._usage_rotation
-        batch = rotation.next_batch(view.map)
-        rotation.record_answers(batch, self._members.usages(batch))
-
-        self._usage = usage_document(view, rotation.statuses, rotation.unasked, self.hides_names)
-        self._usage_at = monotonic()
 
     def _refresh_snapshot(self) -> None:
         """Rebuild the dashboard's cached picture of the cluster.
@@ -583,7 +582,11 @@ class MemberReports:
         addresses = {member.id: member.address for member in members[:MAX_MEMBERS]}
 
         # Allow more time if a connection has to be opened first.
-        timeout_s = ANSWER_S if self._is_linked_to_all(addresses) else CONNECT_S
+        is_linked_to_all = all(
+            node in self._links and self._links[node].address == address
+            for node, address in addresses.items()
+        )
+        timeout_s = ANSWER_S if is_linked_to_all else CONNECT_S
         try:
             self._update_links(addresses)
         except zmq.ZMQError, TierclusterError:  # out of file descriptors
@@ -592,19 +595,8 @@ class MemberReports:
         self._query_and_store_answers(
             kind, fields, tier_map.cluster_id, deadline=monotonic() + timeout_s
         )
-        return self._decode_stored_answers(members, kind, decode, max_age_s)
 
-    def _is_linked_to_all(self, addresses: dict[str, str]) -> bool:
-        """Return whether each of these members already has a link to its address."""
-        return all(
-            node in self._links and self._links[node].address == address
-            for node, address in addresses.items()
-        )
-
-    def _decode_stored_answers[T](
-        self, members: list[Member], kind: Kind, decode: Callable[[Result], T], max_age_s: float
-    ) -> dict[str, T]:
-        """Return each member's last answer to this kind of query, unless it is too old or bad."""
+        # Take each member's last answer to this kind of query, unless it is too old or bad.
         cutoff = monotonic() - max_age_s
         decoded = {}
         for member in members:

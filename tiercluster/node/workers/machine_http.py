@@ -58,24 +58,17 @@ def machine_handler(
 
         with locks[path]:
             if path == "/metrics":
-                return _combine_metrics(machine, refused=counters[REFUSED])
-            return _combine_health_checks(machine, path)
+                refused = counters[REFUSED]
+                answers = _collect_metrics(machine.ports)
+                return Response(200, merged_metrics(answers, machine.restarts, refused), METRICS)
+
+            answers = ask_all(machine.ports, path, CHECK_TIMEOUT_S)
+            # /readyz fails until the machine has finished starting, whatever its nodes answer.
+            can_succeed = machine.is_ready or path == "/healthz"
+            status, body = verdict(answers, can_succeed)
+            return Response(status, body, TEXT)
 
     return handler_of(respond, counters)
-
-
-def _combine_metrics(machine: MachineView, refused: int) -> Response:
-    answers = _collect_metrics(machine.ports)
-    return Response(200, merged_metrics(answers, machine.restarts, refused), METRICS)
-
-
-def _combine_health_checks(machine: MachineView, path: str) -> Response:
-    """Ask all nodes for /healthz or /readyz, and return the machine's answer."""
-    answers = ask_all(machine.ports, path, CHECK_TIMEOUT_S)
-    # /readyz fails until the machine has finished starting, whatever its nodes answer.
-    can_succeed = machine.is_ready or path == "/healthz"
-    status, body = verdict(answers, can_succeed)
-    return Response(status, body, TEXT)
 
 
 def _collect_metrics(ports: Mapping[str, str]) -> Answers:

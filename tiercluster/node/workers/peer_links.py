@@ -114,7 +114,17 @@ class PeerLinks:
         """
         self._map = tier_map
         addresses = self._member_addresses()
-        ping_addresses = self._choose_ping_addresses(addresses)
+
+        # The grantors and a limited number of other members get a connection for pings. Members
+        # that are already connected come first, so that the choice stays stable.
+        connected_nodes = [node for node in self._links if node in addresses]
+        new_nodes = [node for node in addresses if node not in self._links]
+        candidates = connected_nodes + new_nodes
+        chosen_nodes = {*self._map.lease_grantors, *candidates[:MAX_SMALL_CLUSTER_PEERS]}
+        ping_addresses = {
+            node: address for node, address in addresses.items() if node in chosen_nodes
+        }
+
         _keep_only(self._links, addresses)
         _keep_only(self._ping_links, ping_addresses)
 
@@ -143,19 +153,6 @@ class PeerLinks:
         if _has_rejoined(own_old_incarnation, own_new_incarnation):
             return set(self._links)
         return {node for node in self._links if old_incarnations[node] != new_incarnations[node]}
-
-    def _choose_ping_addresses(self, addresses: dict[str, str]) -> dict[str, str]:
-        """Return the addresses of the members that get a second connection, for pings.
-
-        These are the grantors, and a limited number of others. Members that are already connected
-        come first, so that the choice stays stable.
-        """
-        connected_nodes = [node for node in self._links if node in addresses]
-        new_nodes = [node for node in addresses if node not in self._links]
-        candidates = connected_nodes + new_nodes
-
-        chosen_nodes = {*self._map.lease_grantors, *candidates[:MAX_SMALL_CLUSTER_PEERS]}
-        return {node: address for node, address in addresses.items() if node in chosen_nodes}
 
     def use_keys(self, keys: NodeKeys | None) -> None:
         """Use these keys from now on; an old connection is closed once its successor works."""
@@ -289,7 +286,13 @@ class PeerLinks:
         except zmq.Again:
             return None
         except OtherProtocol as error:
-            self._log_other_protocol(node, error.version)
+            # Log this only once for each member and protocol version.
+            if self._logged_protocols.get(node) != error.version:
+                self._logged_protocols[node] = error.version
+                log.error(
+                    "cannot connect to another node: %s",
+                    other_protocol(node, error.version, "this node"),
+                )
             self._on_bad_reply()
             return None
         except WireError:
@@ -304,14 +307,6 @@ class PeerLinks:
             return None
 
         return reply
-
-    def _log_other_protocol(self, node: str, version: int) -> None:
-        """Log that a member speaks another protocol version, once for each member and version."""
-        if self._logged_protocols.get(node) != version:
-            self._logged_protocols[node] = version
-            log.error(
-                "cannot connect to another node: %s", other_protocol(node, version, "this node")
-            )
 
     def close(self) -> None:
         _keep_only(self._links, {})
