@@ -331,7 +331,9 @@ class _Child:
         if isinstance(command, ColdPartCommand | ColdLedgerCommand):
             return self._tell_part_or_ledger_command(command)
 
-        if self._is_full() and not isinstance(command, ColdStop):
+        has_too_many_commands = len(self._pending_sizes) >= WAITING_LIMIT
+        is_full = has_too_many_commands or self._pending_bytes >= WAITING_BYTES_LIMIT
+        if is_full and not isinstance(command, ColdStop):
             return False
 
         buffers = encode(command)
@@ -366,10 +368,6 @@ class _Child:
         self.unsent += encode(command)
         self.send()
         return True
-
-    def _is_full(self) -> bool:
-        has_too_many_commands = len(self._pending_sizes) >= WAITING_LIMIT
-        return has_too_many_commands or self._pending_bytes >= WAITING_BYTES_LIMIT
 
     def _tell_fault(self, fault: ColdFault) -> bool:
         """Send a fault to inject, bypassing queued commands. Return False if sending fails."""

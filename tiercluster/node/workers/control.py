@@ -168,7 +168,19 @@ class ControlWorker:
     def _run(self) -> None:
         """Run the control loop, and report its end to the main thread even if it fails."""
         try:
-            self._run_loop()
+            # Wait for messages or the next timer and handle them, until the node has finished.
+            poll = select.poll()
+            poll.register(self.inbox.fileno(), select.POLLIN)
+            while self._loop.finish is None:
+                timeout_s = self._loop.pause_s(monotonic())
+                poll.poll(timeout_s * 1000)
+                messages = self.inbox.drain()
+                self._loop.turn(messages, monotonic(), time.time())
+
+                # Publish the new state for the other threads.
+                self._view = self._coordinator.view()
+                self._last_iteration_at = monotonic()
+                self._save(self._coordinator.state)
         except Exception:
             log.exception(
                 "control_ended",
@@ -178,21 +190,6 @@ class ControlWorker:
         finally:
             self.inbox.close()
             self._on_end()
-
-    def _run_loop(self) -> None:
-        """Wait for messages or the next timer and handle them, until the node has finished."""
-        poll = select.poll()
-        poll.register(self.inbox.fileno(), select.POLLIN)
-        while self._loop.finish is None:
-            timeout_s = self._loop.pause_s(monotonic())
-            poll.poll(timeout_s * 1000)
-            messages = self.inbox.drain()
-            self._loop.turn(messages, monotonic(), time.time())
-
-            # Publish the new state for the other threads.
-            self._view = self._coordinator.view()
-            self._last_iteration_at = monotonic()
-            self._save(self._coordinator.state)
 
     def become_ready(self) -> None:
         threading.Thread(target=self._on_ready, name="ready", daemon=True).start()

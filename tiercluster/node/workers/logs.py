@@ -88,8 +88,24 @@ def log_to_stderr(node: str = "") -> None:
 
     Stdout is reserved for the ``ready`` line. If ``node`` is given, every line names it.
     """
-    stream = _open_non_blocking_stderr()
-    processors = _make_processors(node)
+    # Use a separate file object. A write that hangs would otherwise hold the lock of sys.stderr,
+    # which Python needs in order to exit.
+    stderr: TextIO = sys.stderr
+    with suppress(OSError):  # sys.stderr may not be a real file.
+        stderr = os.fdopen(stderr.fileno(), "w", errors="backslashreplace", closefd=False)
+    stream = cast(TextIO, NonBlockingStream(stderr))
+
+    def add_node(_logger: object, _level: str, line: EventDict) -> EventDict:
+        return {"shard": node, **line}
+
+    processors: list[Processor] = [
+        structlog.processors.add_log_level,
+        structlog.processors.TimeStamper(fmt="iso"),
+        structlog.processors.format_exc_info,
+    ]
+    if node:
+        processors.insert(0, add_node)
+
     renderer: Processor
     if sys.stderr.isatty():
         renderer = structlog.dev.ConsoleRenderer()
@@ -109,32 +125,6 @@ def log_to_stderr(node: str = "") -> None:
 
     logging.captureWarnings(capture=True)
     threading.excepthook = sys.unraisablehook = _log_uncaught
-
-
-def _open_non_blocking_stderr() -> TextIO:
-    """Return a stream that writes to stderr from a background thread."""
-    stderr: TextIO = sys.stderr
-    # Use a separate file object. A write that hangs would otherwise hold the lock of sys.stderr,
-    # which Python needs in order to exit.
-    with suppress(OSError):  # sys.stderr may not be a real file.
-        stderr = os.fdopen(stderr.fileno(), "w", errors="backslashreplace", closefd=False)
-    return cast(TextIO, NonBlockingStream(stderr))
-
-
-def _make_processors(node: str) -> list[Processor]:
-    """Return the structlog processors that add the node, level, time and exception to a line."""
-
-    def add_node(_logger: object, _level: str, line: EventDict) -> EventDict:
-        return {"shard": node, **line}
-
-    processors: list[Processor] = [
-        structlog.processors.add_log_level,
-        structlog.processors.TimeStamper(fmt="iso"),
-        structlog.processors.format_exc_info,
-    ]
-    if node:
-        processors.insert(0, add_node)
-    return processors
 
 
 def _log_uncaught(raised: threading.ExceptHookArgs | sys.UnraisableHookArgs) -> None:

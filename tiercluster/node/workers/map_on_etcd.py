@@ -108,41 +108,33 @@ class MapOnEtcd:
 
     def _exchange_with_etcd(self) -> None:
         """Write the queued commands to etcd, and deliver the changes that were committed there."""
-        commands = self._drain_inbox()
+        # The inbox has commands for the tier map, and barriers, which go to the driver.
+        messages = self._inbox.drain(TURN_LIMIT)
+        for message in messages:
+            if isinstance(message, _Barrier):
+                self._driver.barrier(message.barrier_id, message.requested_at)
+        commands = [message for message in messages if isinstance(message, bytes)]
+
         watch_reported_change = self._etcd.poll_watch()  # A watch is etcd's stream of changes.
         events = self._driver.exchange(uuid.uuid4().hex, commands)
         self._deliver_all(events)
 
         if commands:
-            self._compact()  # Remove old versions of the tier map from etcd.
+            # Remove old versions of the tier map from etcd. A failure is only logged.
+            try:
+                self._map_log.compact()
+            except EtcdError as error:
+                log.warning(
+                    "old versions of the tier map could not be removed from etcd, and still take "
+                    "up space there: %s",
+                    error,
+                )
             return
 
         # A change that the watch did not announce shows that it is broken. A new one is opened.
         has_map_changed = any(isinstance(event, Applied) for event in events)
         if has_map_changed and not watch_reported_change:
             self._etcd.close_watch()
-
-    def _drain_inbox(self) -> list[bytes]:
-        """Take messages from the inbox, and return the tier map commands among them.
-
-        The other messages are barriers, which are passed to the `EtcdDriver`.
-        """
-        messages = self._inbox.drain(TURN_LIMIT)
-        for message in messages:
-            if isinstance(message, _Barrier):
-                self._driver.barrier(message.barrier_id, message.requested_at)
-        return [message for message in messages if isinstance(message, bytes)]
-
-    def _compact(self) -> None:
-        """Remove old entries from the map's log in etcd. A failure is only logged."""
-        try:
-            self._map_log.compact()
-        except EtcdError as error:
-            log.warning(
-                "old versions of the tier map could not be removed from etcd, and still take up "
-                "space there: %s",
-                error,
-            )
 
     def _report_success_and_wait(self) -> None:
         """Report that etcd works, and sleep until a command, a change or the next regular read."""

@@ -114,31 +114,29 @@ class MapSubscriberWorker:
     def _run(self) -> None:
         """Handle replies and queued messages until stopped, and then close the connection."""
         while not self._stopping.is_set():
-            self._turn(monotonic())
+            now = monotonic()
+            while self._new_keys:
+                self._keys = self._new_keys.popleft().for_links  # the keys for outgoing connections
+                if self._link is not None:
+                    self._link.use_keys(self._keys)
+
+            if self._link is not None:
+                self._check_link(self._link, now)
+                self._subscriber.replies_received(self._read_replies(self._link, now), now)
+
+            for message in self._inbox.drain():
+                if isinstance(message, str):  # the id of a member that has gone silent
+                    self._subscriber.suspected(message, now)
+                else:  # an encoded command
+                    self._subscriber.propose(message, now)
+
+            self._subscriber.tick(now)
+
             links = [self._link] if self._link else []
             wait_for(links, POLL_S, self._inbox.fileno())
 
         self.connect(None)  # Close the link.
         self._context.term()
-
-    def _turn(self, now: float) -> None:
-        """Run one iteration: apply new keys, then handle replies, queued messages and timers."""
-        while self._new_keys:
-            self._keys = self._new_keys.popleft().for_links  # the keys for outgoing connections
-            if self._link is not None:
-                self._link.use_keys(self._keys)
-
-        if self._link is not None:
-            self._check_link(self._link, now)
-            self._subscriber.replies_received(self._read_replies(self._link, now), now)
-
-        for message in self._inbox.drain():
-            if isinstance(message, str):  # the id of a member that has gone silent
-                self._subscriber.suspected(message, now)
-            else:  # an encoded command
-                self._subscriber.propose(message, now)
-
-        self._subscriber.tick(now)
 
     def _check_link(self, link: Link, now: float) -> None:
         """Tell the subscriber the connection's state, and log if the member refuses our key."""

@@ -77,7 +77,10 @@ class MemoryWatch:
         ``self.due`` says when to call this again.
         """
         now = self._clock()
-        slice_ends_at = now + self._slice_length_s(now)
+
+        # A busy event loop calls late, and so gets longer slices.
+        delay_s = max(0.0, now - self.due)
+        slice_ends_at = now + min(SLICE_S + delay_s / 2, MAX_SLICE_S)
 
         if self._remaining_steps is None:
             self._remaining_steps = self._reclaim_if_needed(now)
@@ -92,19 +95,17 @@ class MemoryWatch:
         self._remaining_steps = None  # The attempt is complete, or none was needed.
         self.due = now + CHECK_INTERVAL_S
 
-    def _slice_length_s(self, now: float) -> float:
-        """Return how long to work now. A busy event loop calls late, and so gets longer slices."""
-        delay_s = max(0.0, now - self.due)
-        return min(SLICE_S + delay_s / 2, MAX_SLICE_S)
-
     def _reclaim_if_needed(self, now: float) -> Iterator[None]:
         """Give memory back to the system if the process is too large, yielding after each step.
 
         Trimming returns the heap's free pages. Defragmenting moves entries together to free more
         pages, and costs more. After either has run, it is not repeated until a pause has passed.
         """
-        # After a large turnover of entries the heap is fragmented anew, so end both pauses early.
-        if self._has_entry_count_changed_much():
+        # If the hot tier has far more or fewer entries than at the last attempt, entries of another
+        # size have replaced the old ones. That fragments the heap anew, so end both pauses early.
+        old_count = self._entries_at_last_attempt
+        change = abs(self._store.hot_index.count - old_count)
+        if change > max(LARGE_CHANGE_SHARE * old_count, LARGE_CHANGE_ENTRIES):
             self._next_trim_at = now
             self._next_defragment_at = now
 
@@ -119,15 +120,6 @@ class MemoryWatch:
         if now >= self._next_defragment_at:
             yield from self._defragment()
         self._next_trim_at = self._clock() + PAUSE_S
-
-    def _has_entry_count_changed_much(self) -> bool:
-        """Return whether the hot tier has far more or fewer entries than at the last attempt.
-
-        Entries of a different size have then replaced the old ones, which fragments the heap.
-        """
-        old_count = self._entries_at_last_attempt
-        change = abs(self._store.hot_index.count - old_count)
-        return change > max(LARGE_CHANGE_SHARE * old_count, LARGE_CHANGE_ENTRIES)
 
     def _defragment(self) -> Iterator[None]:
         """Defragment in rounds, until the process is small enough or a round frees too little."""

@@ -124,9 +124,23 @@ def run_node(
     Raises:
         StartError: The node cannot start, or its cluster has rejected it (`Dismissed`).
     """
-    _tune_process()
+    # Set up the memory allocator, the file limit and the interpreter for running a node.
+    share_one_heap()
+    keep_free_pages(KEPT_FREE_BYTES)
+    raise_limit()
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
+    gc.set_threshold(*GC_THRESHOLDS)
     log_to_stderr(settings.id if settings.shard_of else "")
-    _log_memory_budget(settings)
+
+    # Log how much memory is left for buffers, or warn if the memory limit is too low.
+    budget = settings.memory
+    is_first_shard = settings.id == settings.key_name  # It logs for the whole machine.
+    if budget.size_bytes is not None and is_first_shard:
+        if budget.shortage is None:
+            log.info("memory_budget", for_buffers=short_size(budget.size_bytes))
+        else:
+            problem = budget.shortage.describe(settings.id)
+            log.warning("memory_limit_too_low", problem=problem, remedy=budget.shortage.advice)
 
     def on_ready() -> None:
         voters = dict(node.control.view().map.raft_voters)
@@ -156,29 +170,6 @@ def run_node(
     if outcome.refusal:
         raise Dismissed(outcome.refusal)
     return 0 if outcome.ok else 1
-
-
-def _tune_process() -> None:
-    """Set this process's memory allocator, file limit and interpreter up for running a node."""
-    share_one_heap()
-    keep_free_pages(KEPT_FREE_BYTES)
-    raise_limit()
-    sys.setswitchinterval(SWITCH_INTERVAL_S)
-    gc.set_threshold(*GC_THRESHOLDS)
-
-
-def _log_memory_budget(settings: NodeSettings) -> None:
-    """Log how much memory is left for buffers, or warn if the memory limit is too low."""
-    budget = settings.memory
-    is_first_shard = settings.id == settings.key_name  # It logs for the whole machine.
-    if budget.size_bytes is None or not is_first_shard:
-        return
-
-    if budget.shortage is None:
-        log.info("memory_budget", for_buffers=short_size(budget.size_bytes))
-    else:
-        problem = budget.shortage.describe(settings.id)
-        log.warning("memory_limit_too_low", problem=problem, remedy=budget.shortage.advice)
 
 
 def wait_for_end(node: Node) -> None:

@@ -190,16 +190,14 @@ class RaftWorkers:
             self._update_learner(tier_map)
         else:
             self._worker.use_addresses((*self._configured_peers, *tier_map.raft_voters))
-            self._admit_learner(self._worker, tier_map)
 
-    def _admit_learner(self, worker: RaftWorker[MapState], tier_map: TierMap) -> None:
-        """Let the node that is about to become a voter connect, and no earlier such node."""
-        change = tier_map.voter_change
-        future_voters = ((change.node, change.raft),) if change.learner else ()  # (id, address)
-        if future_voters != self._future_voters:
-            self._future_voters = future_voters
-            self._update_worker_keys()
-            worker.use_learner(change.learner, address=change.raft)
+            # Let the node that is about to become a voter connect, and no earlier such node.
+            change = tier_map.voter_change
+            future_voters = ((change.node, change.raft),) if change.learner else ()  # (id, address)
+            if future_voters != self._future_voters:
+                self._future_voters = future_voters
+                self._update_worker_keys()
+                self._worker.use_learner(change.learner, address=change.raft)
 
     def _update_learner(self, tier_map: TierMap) -> None:
         """Run a `Learner` thread for as long as the tier map names this node as the next voter.
@@ -273,33 +271,25 @@ class RaftWorkers:
 
         def switch_logs() -> None:
             wait_for_old_threads()
-            self._begin_new_log(settings, state, has_vote=new_role.may_vote_at_once)
+
+            # Begin the new log. Leave out the results of past commands, which differ on
+            # non-voters. A node that is still waiting for a result proposes its command again.
+            initial_state = encode_state(replace(state, outcomes=()))
+            groups.enter(settings, initial_state, has_vote=new_role.may_vote_at_once)
+            groups.forget_earlier(self._settings.data, settings.group)
 
         if new_role.is_voter:
             return self._make_worker(
                 settings, has_vote=new_role.may_vote_at_once, prepare=switch_logs
             )
-        self._switch_logs_without_worker(switch_logs)
-        return None
 
-    def _begin_new_log(self, settings: RaftSettings, state: MapState, has_vote: bool) -> None:
-        """Begin the new voters' Raft log from ``state``, and delete the older logs.
-
-        Without ``has_vote``, this node must catch up with the others before it may vote.
-        """
-        # Leave out the results of past commands, which differ on non-voters. A node that is still
-        # waiting for a result proposes its command again.
-        initial_state = encode_state(replace(state, outcomes=()))
-        groups.enter(settings, initial_state, has_vote=has_vote)
-        groups.forget_earlier(self._settings.data, settings.group)
-
-    def _switch_logs_without_worker(self, switch_logs: Callable[[], None]) -> None:
-        """Run ``switch_logs`` in a temporary thread, as a non-voter has no Raft worker to do it."""
+        # A non-voter has no Raft worker to switch the logs, so a temporary thread does it.
         cleanup_thread = threading.Thread(
             target=_give_up_vote, args=(switch_logs,), name="leaving", daemon=True
         )
         cleanup_thread.start()
         self._old_threads = [cleanup_thread]
+        return None
 
     def _make_worker(
         self, settings: RaftSettings, has_vote: bool, prepare: Callable[[], None] | None = None
@@ -394,16 +384,12 @@ def raft_keys_of(keys: NodeKeys | None, peers: tuple[tuple[str, str], ...]) -> R
 
     voters_without_key = voters - {node for node, _ in peer_keys}
     for node in sorted(voters_without_key):
-        _log_missing_key(node)
+        log.error(
+            "key_not_known",
+            node=node,
+            remedy=f"unless you have revoked that node's key, copy nodes/{node}.key into the "
+            "--credentials directory, then send this process SIGHUP",
+        )
         peer_keys.append((node, NO_KEY))
 
     return RaftKeys(keys.own.public, keys.own.secret, tuple(peer_keys))
-
-
-def _log_missing_key(node: str) -> None:
-    log.error(
-        "key_not_known",
-        node=node,
-        remedy=f"unless you have revoked that node's key, copy nodes/{node}.key into the "
-        "--credentials directory, then send this process SIGHUP",
-    )

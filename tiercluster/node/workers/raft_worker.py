@@ -199,23 +199,20 @@ class RaftWorker[S]:
             while not self._stopping.is_set():
                 self._apply_new_keys()
                 self._submit_proposals(member)
-                self._update_peers(member)
+
+                # Give the transport the latest addresses of the peers and of a future voter.
+                if self._wire is not None:
+                    self._wire.use_addresses(self._addresses)
+                    learner_id, learner_address = self._learner
+                    member.links.learner = learner_id
+                    self._wire.use_learner(learner_id, learner_address)
+
                 member.tick(self._driver.wait_s)
                 self._ticked_at = monotonic()
         finally:
             self._deliver_all(self._driver.on_closing(member))
             self._wire = None
             member.close()
-
-    def _update_peers(self, member: RaftMember[S]) -> None:
-        """Give the transport the latest addresses of the peers and of a future voter, if any."""
-        if self._wire is None:
-            return
-        self._wire.use_addresses(self._addresses)
-
-        learner_id, learner_address = self._learner
-        member.links.learner = learner_id
-        self._wire.use_learner(learner_id, learner_address)
 
     def _open_wire(self, settings: RaftSettings) -> ZmqWire:
         self._wire = ZmqWire(settings)

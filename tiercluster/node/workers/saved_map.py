@@ -118,7 +118,11 @@ class MapSaver:
         if not state.map.members or state.map.digest == self._written.map.digest:
             return
 
-        if self._should_wait_for_deletion():
+        # If the file has vanished, someone may be deleting the data directory, and a new file would
+        # make that fail. So put the write off, but only for one pause.
+        has_already_waited = self._must_retry
+        may_wait = not has_already_waited and not self._closing.is_set()
+        if may_wait and self._has_written and not self._path.exists():
             self._must_retry = True
             return
 
@@ -139,13 +143,3 @@ class MapSaver:
             self._written = state
             self._has_written = True
             self._must_retry = False
-
-    def _should_wait_for_deletion(self) -> bool:
-        """Return whether to put off a write for one pause, because the file has vanished.
-
-        Someone may be deleting the data directory, and a new file would make that fail.
-        """
-        has_already_waited = self._must_retry
-        if has_already_waited or self._closing.is_set():
-            return False
-        return self._has_written and not self._path.exists()
