@@ -240,7 +240,12 @@ def _create_local_archive(path: str | os.PathLike[str]) -> Iterator[Writer]:
     with _temporary_path_beside(target, display_path=path) as temporary:
         # Fail before the export starts if it would overwrite an unrelated file.
         if target.exists():
-            _check_is_replaceable(path, target)
+            if not target.is_file():
+                raise ArchiveError(
+                    f"{path} is not a regular file: pass a file name, such as results.zip"
+                )
+            with open(target, "rb") as target_file:
+                _refuse_to_replace_other_file(path, target_file.read(_ARCHIVE_START_BYTES))
 
         with open(temporary, "xb", opener=partial(system.open, mode=FILE_MODE)) as file:
             with _open_writer(file) as writer:
@@ -301,14 +306,6 @@ def _temporary_file() -> Iterator[IO[bytes]]:
             f"cannot keep a temporary copy of the archive ({error.strerror or error}): set TMPDIR "
             "to a directory that has room for it"
         ) from error
-
-
-def _check_is_replaceable(path: str | os.PathLike[str], resolved_path: Path) -> None:
-    """Raise ArchiveError unless an existing path is an archive or an empty file."""
-    if not resolved_path.is_file():
-        raise ArchiveError(f"{path} is not a regular file: pass a file name, such as results.zip")
-    with open(resolved_path, "rb") as file:
-        _refuse_to_replace_other_file(path, file.read(_ARCHIVE_START_BYTES))
 
 
 def _refuse_to_replace_other_file(path: str | os.PathLike[str], first_bytes: bytes) -> None:
@@ -504,8 +501,20 @@ class Archive:
         with self._translating_errors("is damaged, truncated, or not a tiercluster archive"):
             self._zip_file = zipfile.ZipFile(file)
             self._verify_zip_directory()
-            description = self._read_description()
-            self._check_versions(description)
+
+            # The description has the versions of the formats, and the number of batches.
+            description: dict[str, Any] = json.loads(self._read_member(_DESCRIPTION_FILE))
+            is_well_formed = isinstance(description, dict) and type(description["batches"]) is int
+            _require(is_well_formed, problem="its description is invalid")
+
+            has_unknown_format = any(
+                description[name] not in range(1, latest + 1) for name, latest in VERSIONS.items()
+            )
+            if has_unknown_format:
+                raise ArchiveError(
+                    f"{self._path} has a format that this version of tiercluster cannot read: "
+                    "import it with the version that exported it, or a later one"
+                )
 
             self._batch_count: int = description["batches"]
             for number in range(self._batch_count):
@@ -566,21 +575,6 @@ class Archive:
         # can tell because the first member is then not at the start of the file.
         if not members or members[0].header_offset != 0:
             raise ValueError("its directory is missing")
-
-    def _read_description(self) -> dict[str, Any]:
-        """Return the archive's JSON description, which has its versions and number of batches."""
-        description: dict[str, Any] = json.loads(self._read_member(_DESCRIPTION_FILE))
-        is_well_formed = isinstance(description, dict) and type(description["batches"]) is int
-        _require(is_well_formed, problem="its description is invalid")
-        return description
-
-    def _check_versions(self, description: dict[str, Any]) -> None:
-        """Raise ArchiveError if the archive, or its values, have a format that we cannot read."""
-        if any(description[name] not in range(1, latest + 1) for name, latest in VERSIONS.items()):
-            raise ArchiveError(
-                f"{self._path} has a format that this version of tiercluster cannot read: import "
-                "it with the version that exported it, or a later one"
-            )
 
     def _read_member(self, name: str) -> bytes:
         _require(self._zip_file.getinfo(name).file_size <= MAX_READ_BYTES, f"{name} is too large")

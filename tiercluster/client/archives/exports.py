@@ -182,16 +182,29 @@ class _NamespacePlanner:
 
         # The catalog misses results whose records were evicted, so scan the keys too. Such
         # results are exported with an empty record.
-        for prefix in self._prefixes_to_scan(functions):
+        selection = self._selection
+        if selection.is_everything:
+            prefixes = [""]
+        else:
+            selected = [function for function in functions if selection.names_function(function)]
+            prefixes = [f"{function.name}:{{" for function in selected]
+        for prefix in prefixes:
             keys = yield from scans.all_keys(self._api, prefix)
             for key in keys:
                 self._records_by_key.setdefault(key, b"")
+
+        # Take the bookkeeping entries of the functions whose results are being exported.
+        needed_note_names = []
+        for function, note_names in self._note_names_by_function.items():
+            is_selected = selection.is_everything or selection.names_function(function)
+            if is_selected or function in self._functions_with_results:
+                needed_note_names += note_names
 
         return _NamespacePlan(
             api=self._api,
             function_names=[function.name for function in functions],
             records_by_key=self._records_by_key,
-            note_names=self._needed_note_names(),
+            note_names=sorted(needed_note_names),
         )
 
     def _collect_from_function(
@@ -217,31 +230,6 @@ class _NamespacePlanner:
                 if wants_all_results or result_key in self._records_by_key:
                     self._records_by_key[result_key] = record
                     self._functions_with_results.add(function)
-
-    def _prefixes_to_scan(self, functions: Iterable[ListedFunction]) -> list[str]:
-        """Return the key prefixes of the selected functions, or the prefix of all keys."""
-        if self._selection.is_everything:
-            return [""]
-
-        selected = [function for function in functions if self._selection.names_function(function)]
-        return [f"{function.name}:{{" for function in selected]
-
-    def _needed_note_names(self) -> list[str]:
-        """Return the bookkeeping entries of the functions whose results are being exported."""
-        names = []
-        for function, note_names in self._note_names_by_function.items():
-            is_selected = self._selection.is_everything or self._selection.names_function(function)
-            if is_selected or function in self._functions_with_results:
-                names += note_names
-        return sorted(names)
-
-
-def _require_known_functions(names: Iterable[str], plans: Iterable[_NamespacePlan]) -> None:
-    """Raise UnknownRef if one of the names matches no cached function in any of the namespaces."""
-    known_names = [name for plan in plans for name in plan.function_names]
-    for name in names:
-        if not any(matches_name(known_name, name) for known_name in known_names):
-            raise UnknownRef(f"no function {name}: `tiercluster functions` lists the known ones")
 
 
 # --- copying values -------------------------------------------------------------------------------
@@ -340,9 +328,26 @@ class _Exporter:
     def run(self, namespaces: Collection[bytes], selection: _Selection) -> Exported:
         """Copy the selected values of these namespaces into the archive, and return a summary."""
         self._progress("listing", 0.0)
-        self._record_unreachable_components()
-        plans = self._make_plans(namespaces or self._default_namespaces(), selection)
-        _require_known_functions(selection.functions, plans)
+        for component in self._run(self._api.store.failed_components()):
+            self._gaps.append(
+                f"{component} is down: the archive lacks the values that are stored only there"
+            )
+
+        # Decide what to export from each namespace.
+        if not namespaces:
+            namespaces = self._default_namespaces()
+        plans: list[_NamespacePlan] = []
+        for namespace in sorted(set(namespaces)):
+            planner = _NamespacePlanner(api_for(self._api, namespace), selection)
+            plans.append(self._run(planner.make_plan()))
+
+        # Each selected function must exist in at least one of the namespaces.
+        known_names = [name for plan in plans for name in plan.function_names]
+        for name in selection.functions:
+            if not any(matches_name(known_name, name) for known_name in known_names):
+                raise UnknownRef(
+                    f"no function {name}: `tiercluster functions` lists the known ones"
+                )
 
         self._missing_keys = set(selection.keys)
         self._total_keys = sum(len(plan.records_by_key) for plan in plans)
@@ -367,12 +372,6 @@ class _Exporter:
             gaps=tuple(self._gaps),
         )
 
-    def _record_unreachable_components(self) -> None:
-        for name in self._run(self._api.store.failed_components()):
-            self._gaps.append(
-                f"{name} is down: the archive lacks the values that are stored only there"
-            )
-
     def _default_namespaces(self) -> set[bytes]:
         """Return the client's namespace if it has one, and otherwise all that the cache lists."""
         if self._api.space.name:
@@ -385,15 +384,6 @@ class _Exporter:
                 "only its largest namespaces: export the other namespaces by name"
             )
         return listing.names
-
-    def _make_plans(
-        self, namespaces: Collection[bytes], selection: _Selection
-    ) -> list[_NamespacePlan]:
-        plans = []
-        for namespace in sorted(set(namespaces)):
-            planner = _NamespacePlanner(api_for(self._api, namespace), selection)
-            plans.append(self._run(planner.make_plan()))
-        return plans
 
     def _export_notes(self, plan: _NamespacePlan) -> None:
         """Copy the bookkeeping entries of a namespace's cached functions into the archive."""
@@ -438,7 +428,9 @@ class _Exporter:
                 self._export_entry(plan, entry)
                 return
             except PartGone:  # a piece of this large value has disappeared
-                latest = self._fetch_again(plan, entry.encoded_key)
+                read = self._run(_read_next_batch(deque([entry.encoded_key])))
+                entries = self._valid_entries(plan, read)
+                latest = entries[0] if entries else None
 
             # If there is no newer value, this one was deleted or lost, and retrying cannot help.
             if latest is None or latest.envelope == entry.envelope:
@@ -446,11 +438,6 @@ class _Exporter:
             entry = latest
 
         self._unstable_value_count += 1
-
-    def _fetch_again(self, plan: _NamespacePlan, encoded_key: bytes) -> _FetchedEntry | None:
-        read = self._run(_read_next_batch(deque([encoded_key])))
-        entries = self._valid_entries(plan, read)
-        return entries[0] if entries else None
 
     def _export_entry(self, plan: _NamespacePlan, fetched: _FetchedEntry) -> None:
         """Add one value to the archive along with its metadata, and update the totals."""

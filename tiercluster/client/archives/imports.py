@@ -290,9 +290,7 @@ class Importer:
             self._recount_vanished_values(api_for(self._api, namespace), imported_keys)
 
         self._progress("importing", 1.0)
-        return self._summarize()
 
-    def _summarize(self) -> Imported:
         namespaces = [
             decode_text(namespace)
             for namespace, imported_keys in self._imported_by_namespace.items()
@@ -319,8 +317,18 @@ class Importer:
             if item.entry.retention.is_expired:
                 item.outcome = Outcome.EXPIRED
 
+        # Each step sets the ``outcome`` of the items that it rules out, and the next step receives
+        # only those that are still undecided.
         try:
-            self._filter_and_store(api, batch, items)
+            source_namespace = Space(batch.namespace)
+            self._assign_result_keys(api, _undecided(items), source_namespace)
+            self._run(_skip_existing_keys(api, _undecided(items)))
+            for item in _undecided(items):
+                self._refuse_or_sign_pickle(item, source_namespace)
+
+            self._run(self._store_notes(api, batch))
+            self._run(self._attach_metadata(api, _undecided(items)))
+            self._run(self._store_values(api, _undecided(items)))
         except AccessDenied as error:
             for item in _undecided(items):
                 self._refuse(item, Outcome.DENIED, str(error))
@@ -331,22 +339,6 @@ class Importer:
                 self._counts[item.outcome] += 1
             if item.outcome is Outcome.IMPORTED:
                 imported_keys.append(_ImportedKey(item.encoded_key, item.entry.retention))
-
-    def _filter_and_store(self, api: Api, batch: Batch, items: Sequence[_ImportItem]) -> None:
-        """Rule out the items that must not be imported, and store the others.
-
-        Each step sets the ``outcome`` of the items that it rules out, and the next step receives
-        only those that are still undecided.
-        """
-        source_namespace = Space(batch.namespace)
-        self._assign_result_keys(api, _undecided(items), source_namespace)
-        self._run(_skip_existing_keys(api, _undecided(items)))
-        for item in _undecided(items):
-            self._refuse_or_sign_pickle(item, source_namespace)
-
-        self._run(self._store_notes(api, batch))
-        self._run(self._attach_metadata(api, _undecided(items)))
-        self._run(self._store_values(api, _undecided(items)))
 
     def _refuse(self, item: _ImportItem, outcome: Outcome, reason: str) -> None:
         item.outcome = outcome
@@ -384,7 +376,9 @@ class Importer:
         inputs_by_taken_key = self._run(_read_inputs_of_stored_results(api, results))
 
         for result in results:
-            inputs = _recorded_inputs(result.entry)
+            # The files and variables that the function read to compute the archived result.
+            trace = traces.unpack_trace(result.entry.trace) or traces.Trace()
+            inputs = _inputs_of(trace)
             candidate_keys = variant_keys(result.encoded_key)
 
             is_cached = any(inputs_by_taken_key.get(key) == inputs for key in candidate_keys)
@@ -533,10 +527,23 @@ class Importer:
     def _attach_metadata(self, api: Api, items: Sequence[_ImportItem]) -> Procedure[None]:
         """Give each item the metadata to store with it, including a token for each of its tags.
 
-        A value is valid as long as its tags' tokens exist in the cache. We use this cache's tokens,
-        because restoring the exported ones could revive other values that were invalidated.
+        A token is a small cache entry that stands for a tag, and a value is valid as long as its
+        tags' tokens exist. We use this cache's tokens, because restoring the exported ones could
+        revive other values that were invalidated.
         """
-        tokens_by_tag = yield from self._get_or_create_tag_tokens(api, items)
+        # Look up the tokens, and create those that are missing.
+        tag_ids = tuple({tag for item in items for tag in item.entry.tags})
+        must_survive_crash = any(self._should_persist(item.entry.retention) for item in items)
+        lookup = yield from api.tags.add_tokens_by_id(
+            tag_ids, given=Metadata(), persist=must_survive_crash
+        )
+
+        tokens_by_tag: dict[bytes, tuple[bytes, bytes]] = {}
+        if lookup is not None:  # otherwise the cache is too full
+            # ``persist`` only applies to new tokens. Those that already existed may still need it.
+            if must_survive_crash and not lookup.has_persistent_tokens:
+                yield from api.tags.persist(lookup.tokens)
+            tokens_by_tag = dict(zip(tag_ids, lookup.tokens, strict=True))
 
         for item in items:
             entry = item.entry
@@ -549,28 +556,6 @@ class Importer:
                 keeps_cost=entry.keeps_cost,
                 trace=entry.trace,
             )
-
-    def _get_or_create_tag_tokens(
-        self, api: Api, items: Sequence[_ImportItem]
-    ) -> Procedure[dict[bytes, tuple[bytes, bytes]]]:
-        """Return the token of each of the items' tags, or an empty dict if the cache is too full.
-
-        A token is a small cache entry that stands for a tag. Tagged values are valid only as long
-        as it exists, so a missing token is created.
-        """
-        tag_ids = tuple({tag for item in items for tag in item.entry.tags})
-        must_survive_crash = any(self._should_persist(item.entry.retention) for item in items)
-
-        lookup = yield from api.tags.add_tokens_by_id(
-            tag_ids, given=Metadata(), persist=must_survive_crash
-        )
-        if lookup is None:
-            return {}
-
-        # ``persist`` only applies to new tokens. Those that already existed may still need it.
-        if must_survive_crash and not lookup.has_persistent_tokens:
-            yield from api.tags.persist(lookup.tokens)
-        return dict(zip(tag_ids, lookup.tokens, strict=True))
 
     def _store_values(self, api: Api, items: Sequence[_ImportItem]) -> Procedure[None]:
         """Store the items' values: large ones one at a time, and small ones in bulk."""
@@ -634,12 +619,23 @@ class Importer:
             return
 
         try:
-            new_version = yield from _add_if_absent(api, item, data)
+            ttl_s = api.ttl_of(item.entry.retention.remaining_ttl_s)
+            if isinstance(data, Large):
+                new_version = yield from api.store_large_if(
+                    Mode.ADD, item.encoded_key, data, item.flags, ttl_s, attachment=item.record
+                )
+            else:
+                new_version = yield from api.add_entry(
+                    item.encoded_key, ttl_s, item.flags, data, item.record
+                )
             item.outcome = Outcome.IMPORTED if new_version else Outcome.PRESENT
         except CannotWrite:  # a piece of the value has raised `Damaged` during the upload
             self._refuse(item, Outcome.UNTRUSTED, DAMAGED)
         except (Unavailable, ValueTooLarge) as error:
-            if not _is_lack_of_room(error):
+            is_lack_of_room = (
+                isinstance(error, NotKept | ValueTooLarge) or cause_of(error) is ErrorCause.NO_ROOM
+            )
+            if not is_lack_of_room:  # the cache is unreachable
                 raise
             self._refuse(item, Outcome.NO_ROOM, str(error))
 
@@ -693,11 +689,6 @@ class Importer:
 
 def _undecided(items: Sequence[_ImportItem]) -> list[_ImportItem]:
     return [item for item in items if item.outcome is None]
-
-
-def _recorded_inputs(entry: Entry) -> object:
-    """Return the files and variables that a cached function read to compute an archived result."""
-    return _inputs_of(traces.unpack_trace(entry.trace) or traces.Trace())
 
 
 def _inputs_of(trace: traces.Trace) -> object:
@@ -810,21 +801,6 @@ def _make_catalog_record(api: Api, item: _ImportItem) -> Attachment | None:
         tokens=in_envelope(b"", RAW, metadata_without_trace),
     )
     return attachment_of(record, item.entry.retention.remaining_ttl_s)
-
-
-def _add_if_absent(api: Api, item: _ImportItem, data: bytes | Large) -> Procedure[int]:
-    """Store a value unless its key has a valid one. Return the new version, or 0 if it has."""
-    ttl_s = api.ttl_of(item.entry.retention.remaining_ttl_s)
-    if isinstance(data, Large):
-        return api.store_large_if(
-            Mode.ADD, item.encoded_key, data, item.flags, ttl_s, attachment=item.record
-        )
-    return api.add_entry(item.encoded_key, ttl_s, item.flags, data, item.record)
-
-
-def _is_lack_of_room(error: Exception) -> bool:
-    """Return whether a write has failed because the cache is too small, rather than unreachable."""
-    return isinstance(error, NotKept | ValueTooLarge) or cause_of(error) is ErrorCause.NO_ROOM
 
 
 def _group_into_writes(values: Sequence[_SmallValue]) -> list[_BulkWrite]:
