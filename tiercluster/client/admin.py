@@ -128,10 +128,9 @@ class Admin:
 
         current = self._fetch_map()
         refuse_loss(command, current.tier_map, self.status_of)
-        return self._propose_to_any(_nodes_to_ask(current), proposal)
 
-    def _propose_to_any(self, nodes: list[str], proposal: Propose) -> Decided:
-        """Send a proposal to each node in turn, until one returns a decision or time runs out."""
+        # Send the proposal to each node in turn, until one returns a decision or time runs out.
+        nodes = _nodes_to_ask(current)
         deadline = monotonic() + self._timeout
         last_error: Unavailable | None = None
         for node in nodes:
@@ -161,7 +160,13 @@ class Admin:
             The report, or None if the node does not answer or is not in the map.
         """
         try:
-            member = self._find_member(node)
+            recent = self._last_map
+            if recent is None or monotonic() > recent.fetched_at + MAP_MAX_AGE_S:
+                tier_map = self.hello()
+            else:
+                tier_map = recent.tier_map
+
+            member = tier_map.member(node) or _member_at(tier_map, node)
             if member is None:
                 return None
 
@@ -262,16 +267,6 @@ class Admin:
         )
         self._last_map = fetched
         return fetched
-
-    def _find_member(self, id_or_address: str) -> Member | None:
-        """Return the member with this ID or address, using the last tier map if that is recent."""
-        recent = self._last_map
-        if recent is None or monotonic() > recent.fetched_at + MAP_MAX_AGE_S:
-            tier_map = self.hello()
-        else:
-            tier_map = recent.tier_map
-
-        return tier_map.member(id_or_address) or _member_at(tier_map, id_or_address)
 
     def _require_member(self, node: str) -> None:
         member = self.hello().member(node)

@@ -495,7 +495,9 @@ class AsyncClient(BaseClient[AsyncConnection]):
         caught_up_version: int | None = None
         while True:
             try:
-                map_version = self._known_map_version()
+                # The newest version that this event loop's connection has seen.
+                connections_by_loop = cast("Loops", self._connection)
+                map_version = connections_by_loop.own().known_version()
                 if map_version != caught_up_version:
                     events = await run_async(cluster.events(since), self._execute_unguarded)
                     # A node may lag behind, so we count as caught up only after an empty reply.
@@ -508,11 +510,6 @@ class AsyncClient(BaseClient[AsyncConnection]):
             except TierclusterError as error:
                 _log.info("cannot fetch events: %s: %s", type(error).__name__, error)
                 await asyncio.sleep(EVENTS_RETRY_DELAY_S)
-
-    def _known_map_version(self) -> int:
-        """Return the newest version of the tier map that this event loop's connection has seen."""
-        connections_by_loop = cast("Loops", self._connection)
-        return connections_by_loop.own().known_version()
 
     # --- running procedures ---------------------------------------------------------------------
 

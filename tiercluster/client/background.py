@@ -172,17 +172,13 @@ class DeleteRetrier(Unconfirmed):
         while self._should_retry():
             # Reconnect after each failure, in case the connection itself is what has gone wrong.
             with self._store.connect_in_background() as connection, suppress(TierclusterError):
-                self._retry_on(connection)
+                while self._should_retry():
+                    deletes = self.retry_all(self._store, self._request_timeout_s)
+                    run(deletes, partial(self._send_request, connection))
+                    self._sleep_between_retries()
             self._sleep_between_retries()
 
         self._warn_if_given_up()
-
-    def _retry_on(self, connection: Connection) -> None:
-        """Retry the pending deletes on one connection. Raise an error if no node answers."""
-        while self._should_retry():
-            deletes = self.retry_all(self._store, self._request_timeout_s)
-            run(deletes, partial(self._send_request, connection))
-            self._sleep_between_retries()
 
     def _sleep_between_retries(self) -> None:
         if self._should_retry():

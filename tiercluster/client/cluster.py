@@ -23,7 +23,7 @@ from tiercluster.cluster.protocol.messages import (
     StatusQuery,
     WireError,
 )
-from tiercluster.cluster.protocol.routing import SlotRoute, holders
+from tiercluster.cluster.protocol.routing import holders
 from tiercluster.cluster.seeds import seeds_of
 from tiercluster.cluster.session.operations import MapOp, NodeOp, fetch_map
 from tiercluster.cluster.session.pool import Pool
@@ -97,12 +97,24 @@ class ClusterCalls:
         router = yield from fetch_map()
         tier_map = router.tier_map
 
-        storing_members = []
+        storing_members = []  # the owner first, then the replicas
         for node_id in holders(tier_map)[slot]:
             member = tier_map.member(node_id)
             if member is not None:
                 storing_members.append(member)
-        return _describe_placement(router.route(slot), storing_members)
+
+        route = router.route(slot)
+        replicas = storing_members[1:]
+        return Placement(
+            owner=route.owner or "",
+            preference=route.preference,
+            tiers={str(tier): str(ref) for tier, ref in route.tiers.items() if ref is not None},
+            version=route.version,
+            skipped=dict(route.skipped),
+            copies=tuple(member.id for member in replicas),
+            hosts={member.id: member.host for member in storing_members if member.host},
+            zones={member.id: member.zone for member in storing_members if member.zone},
+        )
 
     def tiers(self) -> Procedure[list[TierStatus]]:
         """Fetch the status of every tier of every node, all within one call's timeout."""
@@ -179,24 +191,6 @@ def _describe_tiers(member: Member, node_status: NodeStatus) -> Iterator[TierSta
             reason=record.why,
             since_version=record.since_version,
         )
-
-
-def _describe_placement(route: SlotRoute, storing_members: list[Member]) -> Placement:
-    """Build the result of `Client.explain` from the nodes and tiers to which a key is routed.
-
-    ``storing_members`` lists the nodes that store the key: the owner first, then the replicas.
-    """
-    replicas = storing_members[1:]
-    return Placement(
-        owner=route.owner or "",
-        preference=route.preference,
-        tiers={str(tier): str(ref) for tier, ref in route.tiers.items() if ref is not None},
-        version=route.version,
-        skipped=dict(route.skipped),
-        copies=tuple(member.id for member in replicas),
-        hosts={member.id: member.host for member in storing_members if member.host},
-        zones={member.id: member.zone for member in storing_members if member.zone},
-    )
 
 
 def fetch_events(since: int) -> Procedure[list[Event]]:
@@ -296,7 +290,11 @@ class EventWatcher:
                     needs_recheck = map_has_changed
             except TierclusterError as error:
                 _log.info("cannot fetch events: %s: %s", type(error).__name__, error)
-                self._sleep_before_retry()
+
+                # Sleep in short intervals, so that `stop` takes effect promptly.
+                retry_at = monotonic() + EVENTS_RETRY_DELAY_S
+                while not self._is_stopped and monotonic() < retry_at:
+                    time.sleep(EVENTS_POLL_INTERVAL_S)
 
     def _fetch_new_events(self, session: Session) -> list[Event]:
         def send_request(step: Step) -> None:
@@ -317,9 +315,3 @@ class EventWatcher:
                     _log.exception("an on_event callback failed")
 
             self._delivered_version = max(self._delivered_version, event.version)
-
-    def _sleep_before_retry(self) -> None:
-        """Sleep after a failure, in short intervals so that `stop` takes effect promptly."""
-        retry_at = monotonic() + EVENTS_RETRY_DELAY_S
-        while not self._is_stopped and monotonic() < retry_at:
-            time.sleep(EVENTS_POLL_INTERVAL_S)

@@ -148,20 +148,17 @@ class BaseClient[C: Connection | AsyncConnection](StandsFor):
         )
         secret = find_secret(hmac_key, os.environ, credentials_text)
         options = _with_project_options(replace(options, secret=secret), untracked, hash_by)
-        options = _with_local_defaults(options)
-        self._set_up_connection_and_threads(options)
 
-        if cluster_store is not None and disk_cache:
-            cluster_store.on_disk_error = partial(
-                self._swallowed.note, consequence="the value is read from the cluster instead"
+        # A local cache stores large values as files sooner, and has a signing secret by default.
+        local_directory = options.store.directory
+        if local_directory is not None:
+            options = replace(
+                options,
+                values=options.values.with_limit(MAX_LOCAL_ENTRY_BYTES),
+                secret=options.secret or LocalSecret(local_directory),
             )
 
-        # Streamlit reruns its script on every interaction, and never closes the clients.
-        if is_in_streamlit():
-            self._share_connections()
-
-    def _set_up_connection_and_threads(self, options: Options) -> None:
-        """Give this client a connection and background threads of its own, which start lazily."""
+        # The client gets a connection and background threads of its own, which start lazily.
         self._connection = self._connect()
         self._async_connections: list[AsyncConnection] = []  # see `Client._as_async_client`
 
@@ -179,6 +176,15 @@ class BaseClient[C: Connection | AsyncConnection](StandsFor):
 
         self._configure(options, swallowed, options.namespace)
         self._owns_connection = True
+
+        if cluster_store is not None and disk_cache:
+            cluster_store.on_disk_error = partial(
+                self._swallowed.note, consequence="the value is read from the cluster instead"
+            )
+
+        # Streamlit reruns its script on every interaction, and never closes the clients.
+        if is_in_streamlit():
+            self._share_connections()
 
     def _share_connections(self) -> None:
         """Switch to the connections and threads of the clients that have the same settings.
@@ -379,11 +385,10 @@ class BaseClient[C: Connection | AsyncConnection](StandsFor):
         was_last_member = self._membership.leave()
         if was_last_member:
             yield from self._close_connections_and_threads()
-        else:
-            yield from self._detach_from(self._membership.connection_owner._connection)
+            return
 
-    def _detach_from(self, shared_connection: C) -> Procedure[None]:
-        """Close this client, but leave ``shared_connection`` open for the clients that use it."""
+        # Leave the shared connection open for the other clients that use it.
+        shared_connection = self._membership.connection_owner._connection
         self._owns_connection = False
         try:
             yield from self._hit_reporter.flush(self._hit_reporter.final_report_timeout_s)
@@ -458,22 +463,6 @@ def _with_project_options(
 
     project = checked_project_options(untracked, hash_by)
     return replace(options, untracked=tuple(sorted(project.untracked)), hash_by=project.hash_by)
-
-
-def _with_local_defaults(options: Options) -> Options:
-    """Adapt the options to a local cache. The options of a cluster are returned unchanged.
-
-    A local cache stores large values as files sooner, and has a signing secret by default.
-    """
-    directory = options.store.directory
-    if directory is None:
-        return options
-
-    return replace(
-        options,
-        values=options.values.with_limit(MAX_LOCAL_ENTRY_BYTES),
-        secret=options.secret or LocalSecret(directory),
-    )
 
 
 # --- for cached functions and adapters ------------------------------------------------------------
