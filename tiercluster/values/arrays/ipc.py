@@ -294,22 +294,16 @@ def _check_field(field: _FlatTable) -> None:
         # budget. That rejects a small header in which many fields point to one long name.
         field.read_table(_FIELD_TYPE).read_bytes(_TIMESTAMP_TIMEZONE)
     elif type_code == _TYPE_DECIMAL:
-        _check_decimal_scale(name, field.read_table(_FIELD_TYPE))
-
-
-def _check_decimal_scale(name: str, decimal: _FlatTable) -> None:
-    """Raise ValueError if a decimal type's scale exceeds the number of digits that it can hold.
-
-    Arrow's casts use the scale as an index into an array, without checking its range.
-    """
-    bits = decimal.read_int(_DECIMAL_BIT_WIDTH, _INT32) or _DEFAULT_DECIMAL_BITS
-    max_scale = _DECIMAL_DIGITS_BY_BITS.get(bits, 0)
-    scale = decimal.read_int(_DECIMAL_SCALE, _INT32)
-    if abs(scale) > max_scale:
-        raise ValueError(
-            f"{name!r:.100} is a decimal whose scale is beyond {max_scale} digits; cast it to a "
-            "decimal with a smaller scale"
-        )
+        # Arrow's casts use the scale as an index into an array, without checking its range.
+        decimal = field.read_table(_FIELD_TYPE)
+        bits = decimal.read_int(_DECIMAL_BIT_WIDTH, _INT32) or _DEFAULT_DECIMAL_BITS
+        max_scale = _DECIMAL_DIGITS_BY_BITS.get(bits, 0)
+        scale = decimal.read_int(_DECIMAL_SCALE, _INT32)
+        if abs(scale) > max_scale:
+            raise ValueError(
+                f"{name!r:.100} is a decimal whose scale is beyond {max_scale} digits; cast it to "
+                "a decimal with a smaller scale"
+            )
 
 
 def _read_metadata(owner: _FlatTable, slot: int) -> list[tuple[bytes, bytes]]:

@@ -481,20 +481,15 @@ def _max_item_bytes(descr: Any, shape: tuple[int, ...] = ()) -> int:
         size_bytes = 0
         for _name, field_descr, *optional_shape in descr:
             size_bytes += _max_item_bytes(field_descr, *optional_shape)
-    else:
-        size_bytes = _type_string_bytes(descr)
+    else:  # a type string such as "<i4", "<U10" or "<M8[s]"
+        without_unit = descr.partition("[")[0]
+        kind = without_unit[1]
+        width = int(without_unit[2:])
+        size_bytes = 4 * width if kind == "U" else width  # The size of text is given in characters.
 
     # Count a dimension of 0 as 1, so that it cannot hide an overflow in the other dimensions.
     element_count = math.prod(max(size, 1) for size in shape)
     return size_bytes * element_count
-
-
-def _type_string_bytes(type_string: str) -> int:
-    """Return the size of an element with a type string such as "<i4", "<U10" or "<M8[s]"."""
-    without_unit = type_string.partition("[")[0]
-    kind = without_unit[1]
-    size = int(without_unit[2:])
-    return 4 * size if kind == "U" else size  # The size of text is given in characters.
 
 
 def _deserialize_dtype(text: str, align_flags: Any) -> Any:

@@ -221,7 +221,18 @@ def _decode_frame(
     if column_count != len(columns) or any(len(block) != len(index) for block in blocks):
         raise ValueError("the shape of a DataFrame's data does not match its index and columns")
 
-    frame = _assemble_frame(blocks, index, columns)
+    # Give each block its positions among the columns, and build the frame without copying them.
+    placed_blocks = []
+    start = 0
+    for block in blocks:
+        stop = start + _count_columns(block)
+        if type(block) is numpy.ndarray:
+            # Internally, pandas keeps numpy data in 2-D arrays that have a row for each column.
+            block = block.T if block.ndim == 2 else block[numpy.newaxis]
+        placed_blocks.append((block, numpy.arange(start, stop)))
+        start = stop
+
+    frame = create_dataframe_from_blocks(placed_blocks, index, columns)
     _restore_metadata(frame, metadata)
     return frame
 
@@ -239,21 +250,6 @@ def _decode_block(stored_block: Any) -> Any:
 
 def _count_columns(block: Any) -> int:
     return int(math.prod(block.shape[1:]))  # 1 for a block of one dimension
-
-
-def _assemble_frame(blocks: list[Any], index: Any, columns: Any) -> Any:
-    """Build a frame from single columns and 2-D arrays of columns, without copying them."""
-    placed_blocks = []
-    start = 0
-    for block in blocks:
-        stop = start + _count_columns(block)
-        if type(block) is numpy.ndarray:
-            # Internally, pandas keeps numpy data in 2-D arrays that have a row for each column.
-            block = block.T if block.ndim == 2 else block[numpy.newaxis]
-        placed_blocks.append((block, numpy.arange(start, stop)))
-        start = stop
-
-    return create_dataframe_from_blocks(placed_blocks, index, columns)
 
 
 # --- Hashing frames -------------------------------------------------------------------------------
@@ -796,11 +792,11 @@ def _labels_have_freq(labels: Any, freq: Any) -> bool:
     is_strictly_increasing = (times_as_ints[:-1] < times_as_ints[1:]).all()
     if not is_strictly_increasing:
         return False
-    return _are_steps_apart(labels[0], labels[-1], step_count=len(labels) - 1, freq=freq)
 
-
-def _are_steps_apart(first: Any, last: Any, *, step_count: int, freq: Any) -> bool:
-    """Return whether ``step_count`` steps of ``freq`` lead from the first timestamp to the last."""
+    # The right number of steps must lead from the first label to the last.
+    first = labels[0]
+    last = labels[-1]
+    step_count = len(labels) - 1
     if first.unit == "ns":  # In nanoseconds, a span of more than 292 years overflows.
         first = first.as_unit("us")
         last = last.as_unit("us")

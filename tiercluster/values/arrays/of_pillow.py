@@ -136,7 +136,15 @@ def _decode_image(
     if has_palette != needs_palette:
         raise ValueError("the palette does not fit the mode of its image")
 
-    image = _image_from_pixels(mode, width, height, pixels)
+    image: Any = Image.new(mode, (width, height), color=None)
+    is_only_padding = width == 0 or height == 0
+    if not is_only_padding:
+        if mode == _BILEVEL_MODE:
+            # We store a byte for each pixel, but ``frombytes`` would expect a bit.
+            image.putdata(pixels.tobytes())
+        else:
+            image.frombytes(pixels.data)
+
     if native_palette is not None:
         palette = _decode_palette(native_palette)
         image.im.putpalette(palette.mode, palette.mode, bytes(palette.palette))
@@ -144,20 +152,6 @@ def _decode_image(
     image.palette = None if palette_attribute is None else _decode_palette(palette_attribute)
     image.info = info
     image.format = file_format
-    return image
-
-
-def _image_from_pixels(mode: str, width: int, height: int, pixels: Any) -> Any:
-    """Create an image from a flat array of bytes, as `_read_pixels` returns it."""
-    image = Image.new(mode, (width, height), color=None)
-    if width == 0 or height == 0:  # The array holds only padding.
-        return image
-
-    if mode == _BILEVEL_MODE:
-        # We store a byte for each pixel, but ``frombytes`` would expect a bit.
-        image.putdata(pixels.tobytes())
-    else:
-        image.frombytes(pixels.data)
     return image
 
 

@@ -218,7 +218,14 @@ def _is_sorted(column: Any, *, descending: bool) -> bool:
         # Many cells may have the same long category, so compare each category only once.
         column = _drop_consecutive_repeats(column)
 
-    cells = _strip_nulls_from_one_end(column)
+    # Drop as many cells from one end as there are nulls. If a null remains, it was elsewhere.
+    null_count = column.null_count()
+    starts_with_null = column.head(1).null_count() > 0
+    if starts_with_null:
+        cells = column.slice(null_count)
+    else:
+        cells = column.head(len(column) - null_count)
+
     if cells.null_count() > 0:
         return False
     if is_categorical and cells.n_unique() < len(cells):  # A category occurs in two places.
@@ -238,18 +245,6 @@ def _drop_consecutive_repeats(categorical: Any) -> Any:
     codes = categorical.to_physical()
     differs_from_previous = codes.ne_missing(codes.shift(1))
     return categorical.filter(differs_from_previous)
-
-
-def _strip_nulls_from_one_end(column: Any) -> Any:
-    """Drop as many cells as the column has nulls: the first ones if it starts with a null.
-
-    Otherwise drop the last ones. Nulls remain in the result unless they were all at that end.
-    """
-    null_count = column.null_count()
-    starts_with_null = column.head(1).null_count() > 0
-    if starts_with_null:
-        return column.slice(null_count)
-    return column.head(len(column) - null_count)
 
 
 # --- Reading --------------------------------------------------------------------------------------

@@ -363,20 +363,14 @@ def _with_offsets_from_zero(array: Any) -> Any:
 
 def _has_nonzero_first_offset(array: Any) -> bool:
     """Return whether the offsets of this array, or of any array nested in it, start above 0."""
-    if _own_offsets_start_above_zero(array):
-        return True
-    return any(_has_nonzero_first_offset(child) for child in _child_arrays(array))
-
-
-def _own_offsets_start_above_zero(array: Any) -> bool:
-    """Return whether this is an array of strings or lists whose first offset is not 0."""
     offset_format = _offset_format(array.type)
-    if offset_format is None:  # This type has no offsets.
-        return False
+    if offset_format is not None:  # Only strings and lists have offsets of their own.
+        offsets_buffer = array.buffers()[1]  # Buffer 0 is the bitmap of the nulls.
+        first_offset_bytes = _as_byte_view(offsets_buffer)[: calcsize(offset_format)]
+        if any(byte != 0 for byte in first_offset_bytes):
+            return True
 
-    offsets_buffer = array.buffers()[1]  # Buffer 0 is the bitmap of the nulls.
-    first_offset_bytes = _as_byte_view(offsets_buffer)[: calcsize(offset_format)]
-    return any(byte != 0 for byte in first_offset_bytes)
+    return any(_has_nonzero_first_offset(child) for child in _child_arrays(array))
 
 
 def _child_arrays(array: Any) -> list[Any]:
@@ -422,14 +416,12 @@ def _types_inside_dictionaries(
                 )
             yield from _types_inside_dictionaries([arrow_type.value_type], in_dictionary=True)
         else:
-            children = _child_types(arrow_type)
+            if isinstance(arrow_type, pyarrow.BaseExtensionType):
+                children = [arrow_type.storage_type]
+            else:
+                positions = range(arrow_type.num_fields)
+                children = [arrow_type.field(position).type for position in positions]
             yield from _types_inside_dictionaries(children, in_dictionary=in_dictionary)
-
-
-def _child_types(arrow_type: Any) -> list[Any]:
-    if isinstance(arrow_type, pyarrow.BaseExtensionType):
-        return [arrow_type.storage_type]
-    return [arrow_type.field(position).type for position in range(arrow_type.num_fields)]
 
 
 def _as_byte_view(buffer: Any) -> memoryview:

@@ -59,7 +59,16 @@ class _TensorState(NamedTuple):
 def _read_state(tensor: Any) -> _TensorState:
     """Take a tensor apart, copying its elements only if they are on a GPU or have gaps."""
     _check_no_autograd_graph(tensor)
-    _check_is_supported(tensor)
+
+    # Only an ordinary dense tensor is fully described by its bytes.
+    if tensor.is_nested or tensor.layout is not torch.strided:
+        raise TypeError("the tensor is sparse or nested; use to_dense() or unbind()")
+    if tensor.is_meta:
+        raise TypeError("a tensor on the meta device has no data; use its shape")
+    if tensor.dtype not in _SUPPORTED_DTYPES:
+        raise TypeError(f"{tensor.dtype} is not supported; use to() or dequantize()")
+    if any(getattr(tensor, "names", ())):
+        raise TypeError("the names of the tensor's dimensions would be lost; use rename(None)")
 
     # PyTorch can conjugate or negate a tensor lazily, by only setting a flag. We store those flags
     # separately, so clear them to get at the elements as they are in memory.
@@ -96,18 +105,6 @@ def _check_no_autograd_graph(tensor: Any) -> None:
             "the tensor has an autograd graph or hooks, and gradients cannot flow through a "
             "cache; if none are needed, detach() it or compute it under torch.no_grad()"
         )
-
-
-def _check_is_supported(tensor: Any) -> None:
-    """Raise TypeError unless this is an ordinary dense tensor, which its bytes fully describe."""
-    if tensor.is_nested or tensor.layout is not torch.strided:
-        raise TypeError("the tensor is sparse or nested; use to_dense() or unbind()")
-    if tensor.is_meta:
-        raise TypeError("a tensor on the meta device has no data; use its shape")
-    if tensor.dtype not in _SUPPORTED_DTYPES:
-        raise TypeError(f"{tensor.dtype} is not supported; use to() or dequantize()")
-    if any(getattr(tensor, "names", ())):
-        raise TypeError("the names of the tensor's dimensions would be lost; use rename(None)")
 
 
 def _check_is_on_cpu(tensor: Any) -> None:
@@ -204,25 +201,22 @@ def _decode_tensor(cls: type, *components: Any) -> Any:
 
     # A tensor that is created in inference mode could never be used for training.
     with torch.inference_mode(mode=False):
-        tensor = _view_data_as_tensor(state)
+        if len(state.data) > 0:
+            tensor: Any = torch.frombuffer(state.data, dtype=state.dtype).view(state.shape)
+        else:  # `frombuffer` refuses an empty buffer.
+            tensor = torch.empty(state.shape, dtype=state.dtype, device="cpu")
+
+        # Put the dimensions back in their original order.
+        order = state.dimension_order
+        inverse_order = [order.index(dimension) for dimension in range(len(order))]
+        tensor = tensor.permute(inverse_order)
+
         tensor = _toggle_lazy_flags(tensor, conjugate=state.is_conj, negate=state.is_neg)
         tensor = tensor.detach().requires_grad_(state.requires_grad)
         if cls is not torch.Tensor:
             tensor = cls(tensor, state.requires_grad)
         tensor.grad = state.grad
     return tensor
-
-
-def _view_data_as_tensor(state: _TensorState) -> Any:
-    """Return a tensor over the stored bytes, with its dimensions back in their original order."""
-    if len(state.data) > 0:
-        contiguous = torch.frombuffer(state.data, dtype=state.dtype).view(state.shape)
-    else:  # `frombuffer` refuses an empty buffer.
-        contiguous = torch.empty(state.shape, dtype=state.dtype, device="cpu")
-
-    order = state.dimension_order
-    inverse_order = [order.index(dimension) for dimension in range(len(order))]
-    return contiguous.permute(inverse_order)
 
 
 def _validate_state(state: _TensorState) -> None:

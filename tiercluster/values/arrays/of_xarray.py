@@ -250,24 +250,8 @@ def _decode_dataset(
 ) -> Any:
     """Rebuild a `Dataset` from untrusted components, raising ValueError if they do not agree."""
     variables, indexes = _decode_variables_and_indexes(stored_variables, stored_indexes)
-    sizes = _validate_dataset_sizes(variables, dims)
 
-    # Each index must belong to a coordinate, and each coordinate must be a variable.
-    _check_names_are_strings(coord_names)
-    coords = set(coord_names)
-    if not (coords.issuperset(indexes) and coords.issubset(variables)):
-        raise ValueError("the coordinates do not fit their dataset")
-
-    dataset = Dataset._construct_direct(variables, coords, sizes, indexes=indexes)
-    _restore_metadata(dataset, metadata)
-    return dataset
-
-
-def _validate_dataset_sizes(variables: dict[str, Any], dims: Any) -> dict[str, int]:
-    """Return the size of each of ``dims``, in that order, as the variables have it.
-
-    Raise ValueError if the variables disagree about a size, or have other dimensions than these.
-    """
+    # The variables must agree about each size, and have exactly the stored dimensions.
     size_pairs = _dimension_sizes(variables)
     sizes = dict(size_pairs)
     if len(sizes) != len(size_pairs):  # A dimension occurs with two sizes.
@@ -276,7 +260,17 @@ def _validate_dataset_sizes(variables: dict[str, Any], dims: Any) -> dict[str, i
     _check_names_are_strings(dims)
     if set(dims) != sizes.keys():
         raise ValueError("the variables do not fit the dimensions of their dataset")
-    return {dim: sizes[dim] for dim in dims}
+    ordered_sizes = {dim: sizes[dim] for dim in dims}
+
+    # Each index must belong to a coordinate, and each coordinate must be a variable.
+    _check_names_are_strings(coord_names)
+    coords = set(coord_names)
+    if not (coords.issuperset(indexes) and coords.issubset(variables)):
+        raise ValueError("the coordinates do not fit their dataset")
+
+    dataset = Dataset._construct_direct(variables, coords, ordered_sizes, indexes=indexes)
+    _restore_metadata(dataset, metadata)
+    return dataset
 
 
 def _dimension_sizes(variables: Any) -> set[tuple[str, int]]:
