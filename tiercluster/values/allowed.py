@@ -165,14 +165,18 @@ class AttributeChecker:
         """Return the attribute names that the class itself gives to its instances."""
         names = set(fields)
         for name, member in self._class_members.items():
-            if _is_slot_or_cached_property(member):
+            # Compare by name, because Django and others have a `cached_property` of their own.
+            is_slot = type(member) is MemberDescriptorType
+            if is_slot or type(member).__name__ == "cached_property":
                 names.add(name)
 
         # A field ``x`` that is a property or a descriptor usually keeps its value in ``_x``.
         backing_names = [f"_{field}" for field in fields]
         for name in [*_names_assigned_by_methods(self._class), *backing_names]:
             # A stored attribute must never replace one of the class's methods.
-            if not _is_callable_or_descriptor(self._class_members.get(name)):
+            member = self._class_members.get(name)
+            is_callable_or_descriptor = callable(member) or "__get__" in definitions(type(member))
+            if not is_callable_or_descriptor:
                 names.add(name)
 
         names = {name for name in names if not is_special(name)}
@@ -242,15 +246,6 @@ def _forbidden_attribute_error(cls: type, name: str) -> ValueError:
 def is_special(name: str) -> bool:
     """Return whether a name has the form of Python's special names, such as ``__init__``."""
     return name.startswith("__") and name.endswith("__")
-
-
-def _is_slot_or_cached_property(member: Any) -> bool:
-    # Compare by name, because Django and others have a `cached_property` of their own.
-    return type(member) is MemberDescriptorType or type(member).__name__ == "cached_property"
-
-
-def _is_callable_or_descriptor(member: Any) -> bool:
-    return callable(member) or "__get__" in definitions(type(member))
 
 
 def _names_assigned_by_methods(cls: type) -> Iterator[str]:
@@ -536,7 +531,16 @@ def _check_comparison_cost(colliding_keys: Sequence[Any], comparisons_per_key: i
     """
     cost = comparisons_per_key
     for items, kind_by_type in _walk_levels(colliding_keys, _COMPARED_CHILDREN):
-        _check_array_scalars(set(kind_by_type.values()))
+        # Comparing a NumPy or pandas scalar with a non-scalar would convert the other object to an
+        # array, which an attacker could exploit.
+        kinds = set(kind_by_type.values())
+        has_only_scalars = kinds <= {_KeyKind.ARRAY_SCALAR, _KeyKind.SCALAR}
+        if _KeyKind.ARRAY_SCALAR in kinds and not has_only_scalars:
+            raise ValueError(
+                "dict keys or set members with equal hashes mix scalars of numpy or pandas with "
+                "other objects, which cannot be compared safely; convert the scalars to Python's "
+                "types"
+            )
 
         hash_tables = [
             item for item in items if kind_by_type[type(item)] in (_KeyKind.SET, _KeyKind.DICT)
@@ -550,19 +554,6 @@ def _check_comparison_cost(colliding_keys: Sequence[Any], comparisons_per_key: i
 
         if cost > MAX_EQUAL_HASHES:
             raise _too_many_collisions_error()
-
-
-def _check_array_scalars(kinds: set[_KeyKind]) -> None:
-    """Raise ValueError if a NumPy or pandas scalar could be compared with a non-scalar.
-
-    The comparison would convert the other object to an array, which an attacker could exploit.
-    """
-    has_only_scalars = kinds <= {_KeyKind.ARRAY_SCALAR, _KeyKind.SCALAR}
-    if _KeyKind.ARRAY_SCALAR in kinds and not has_only_scalars:
-        raise ValueError(
-            "dict keys or set members with equal hashes mix scalars of numpy or pandas with other "
-            "objects, which cannot be compared safely; convert the scalars to Python's types"
-        )
 
 
 def _lookup_cost(table: Collection[Any]) -> int:

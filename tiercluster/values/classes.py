@@ -323,24 +323,18 @@ def _adds_only_attributes(cls: type, base: type) -> bool:
         return False
 
     added_bytes = cls.__basicsize__ - base.__basicsize__
-    return added_bytes == _count_added_pointers(cls, base) * _POINTER_BYTES
 
-
-def _count_added_pointers(cls: type, base: type) -> int:
-    """Count the pointers that a class adds to each instance of its base.
-
-    There is one for each slot, and there may be one each for ``__dict__`` and ``__weakref__``.
-    """
-    count = len(_declared_slots(cls))
+    # A class adds a pointer for each slot, and maybe one each for ``__dict__`` and ``__weakref__``.
+    pointer_count = len(_declared_slots(cls))
 
     # A "managed" dict is stored in front of the object, and is not part of its size.
     has_inline_dict = cls.__dictoffset__ != 0 and not cls.__flags__ & _MANAGED_DICT
     if has_inline_dict and base.__dictoffset__ == 0:
-        count += 1
+        pointer_count += 1
 
     if cls.__weakrefoffset__ > 0 and base.__weakrefoffset__ == 0:
-        count += 1
-    return count
+        pointer_count += 1
+    return added_bytes == pointer_count * _POINTER_BYTES
 
 
 # --- Reading attributes ---------------------------------------------------------------------------

@@ -78,12 +78,8 @@ def derive_shape(cls: type) -> Shape:
     if cls is class_named("pydantic_core:TzInfo"):  # the zone of each time that pydantic parses
         return constructor_shape(_pydantic_zone_arguments, signatures=[(float,)])
 
-    raise _unsupported_class_error(cls)
-
-
-def _unsupported_class_error(cls: type) -> TypeError:
     advice = next(advice for base, advice in _ADVICE_BY_BASE.items() if derives_from(cls, base))
-    return TypeError(
+    raise TypeError(
         f"{cls.__qualname__} cannot be serialized without changing its type; {advice}, call "
         "tiercluster.register_type() for it, or pass serializer='pickle' to the client"
     )

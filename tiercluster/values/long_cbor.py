@@ -155,7 +155,10 @@ class Encoder:
                 # To save memory, the piece drops these bytes, and encodes them again when written.
                 encode_again = partial(self._encode_slice, items, start, end)
                 yield Deferred.like(_strip_array_header(cbor_array, count), make=encode_again)
-                batch_size = _next_batch_size(batch_size, encoded_bytes=len(cbor_array))
+
+                # Estimate how many items will fill a piece, judging by the size of this batch.
+                estimate = batch_size * PIECE_BYTES // len(cbor_array)
+                batch_size = max(min(estimate, _MAX_BATCH_GROWTH * batch_size), 1)
             start = end
 
     def _encode_batch_if_it_fits(self, batch: Sequence[Any]) -> bytes | None:
@@ -214,12 +217,6 @@ class ConsumingReader(io.RawIOBase):
             self._freed_bytes = self._position
             require_memory(MIN_CHECKED_BYTES)  # for the objects that will be decoded next
         return chunk
-
-
-def _next_batch_size(batch_size: int, encoded_bytes: int) -> int:
-    """Estimate how many items will fill PIECE_BYTES, judging by the size of the last batch."""
-    estimate = batch_size * PIECE_BYTES // encoded_bytes
-    return max(min(estimate, _MAX_BATCH_GROWTH * batch_size), 1)
 
 
 def without_copy(string: str | bytes) -> str | bytes | LongString:

@@ -94,30 +94,6 @@ _READABLE_ENCODINGS: dict[Encoding, tuple[Encoding, ...]] = {
 }
 
 
-def _get_built_in_serializer(name: str) -> tuple[Encoding, _AnySerializer]:
-    if name not in _BUILT_IN_SERIALIZERS:
-        choices = ", ".join(sorted(_BUILT_IN_SERIALIZERS))
-        raise ValueError(
-            f"unknown serializer {name!r}; use one of {choices}, or an object with dumps and loads "
-            "methods"
-        )
-    return _BUILT_IN_SERIALIZERS[name]
-
-
-def _check_custom_serializer(serializer: object) -> None:
-    for method in ("dumps", "loads"):
-        if not callable(getattr(serializer, method, None)):
-            raise TypeError("a serializer must be a name or an object with dumps and loads")
-
-
-def _require_memory_to_decode(size_bytes: int) -> None:
-    """Raise `SerializationError` if decoding a large value would get this process killed."""
-    try:
-        require_memory(size_bytes)
-    except ShortOfMemory as error:
-        raise SerializationError(f"the stored value cannot be loaded: {error}") from error
-
-
 def _describe_encoding(flags: int) -> str:
     """Return the name by which users know the serializer that wrote a value with these flags."""
     if flags == RAW:
@@ -153,10 +129,18 @@ class ValueCodec:
         """
         implementation: _AnySerializer
         if isinstance(serializer, str):
-            self._encoding, implementation = _get_built_in_serializer(serializer)
+            if serializer not in _BUILT_IN_SERIALIZERS:
+                choices = ", ".join(sorted(_BUILT_IN_SERIALIZERS))
+                raise ValueError(
+                    f"unknown serializer {serializer!r}; use one of {choices}, or an object with "
+                    "dumps and loads methods"
+                )
+            self._encoding, implementation = _BUILT_IN_SERIALIZERS[serializer]
             self.name = serializer
         else:
-            _check_custom_serializer(serializer)
+            for method in ("dumps", "loads"):
+                if not callable(getattr(serializer, method, None)):
+                    raise TypeError("a serializer must be a name or an object with dumps and loads")
             self._encoding = Encoding.CUSTOM
             implementation = serializer
             self.name = type(serializer).__name__
@@ -278,7 +262,12 @@ class ValueCodec:
         # Arrays stay in the buffer that they came in. Any other value is copied out of it.
         if type(data) is not bytes and flags not in IN_SECTIONS:
             if len(data) >= MIN_CHECKED_BYTES:
-                _require_memory_to_decode(len(data))
+                try:
+                    require_memory(len(data))  # or else decoding could get this process killed
+                except ShortOfMemory as error:
+                    raise SerializationError(
+                        f"the stored value cannot be loaded: {error}"
+                    ) from error
             if flags != Encoding.CBOR:  # only CBOR can be decoded from any buffer
                 data = bytes(data)
 

@@ -131,8 +131,23 @@ def register_type[T](
             "in a class of your own, and register that class"
         )
 
-    shape = checked_shape(parts, encode, decode)
-    _register_shape(cls, _with_version(shape, version))
+    unversioned_shape = checked_shape(parts, encode, decode)
+    shape = _with_version(unversioned_shape, version)
+
+    name = f"{module_of(cls)}:{cls.__qualname__}"
+    previous_class = _CLASS_BY_NAME.get(name)
+    _CLASS_BY_NAME[name] = cls
+    _REGISTRATIONS[cls] = _Registration(name, shape)
+
+    # A script's classes are pickled by value for worker processes, and take this attribute along.
+    if is_from_script(cls):
+        type.__setattr__(cls, _SHAPE_ATTRIBUTE, shape)
+
+    # In a notebook, running a cell again defines a new class of the same name.
+    if previous_class is not None and previous_class is not cls:
+        _REGISTRATIONS.pop(previous_class, None)
+
+    find_shape.cache_clear()
 
 
 def _has_built_in_format(cls: type) -> bool:
@@ -153,24 +168,6 @@ def _with_version(shape: Shape, version: int) -> Shape:
         return shape.make(cls, *parts)
 
     return Shape(components, make)
-
-
-def _register_shape(cls: type, shape: Shape) -> None:
-    """Record how a class is stored, replacing any registration of a class with the same name."""
-    name = f"{module_of(cls)}:{cls.__qualname__}"
-    previous_class = _CLASS_BY_NAME.get(name)
-    _CLASS_BY_NAME[name] = cls
-    _REGISTRATIONS[cls] = _Registration(name, shape)
-
-    # A script's classes are pickled by value for worker processes, and take this attribute along.
-    if is_from_script(cls):
-        type.__setattr__(cls, _SHAPE_ATTRIBUTE, shape)
-
-    # In a notebook, running a cell again defines a new class of the same name.
-    if previous_class is not None and previous_class is not cls:
-        _REGISTRATIONS.pop(previous_class, None)
-
-    find_shape.cache_clear()
 
 
 def registered_shape(cls: type) -> Shape | None:
