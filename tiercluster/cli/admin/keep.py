@@ -17,7 +17,7 @@ from click.core import ParameterSource
 from tiercluster import connect
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import CLUSTER_META, LOCAL_META, invocation_of
-from tiercluster.cli.options import Seconds, json_flag, reach_cache
+from tiercluster.cli.options import Seconds, json_flag, not_empty, reach_cache
 from tiercluster.cli.rendering import print_json
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.memoize.calls.cached_calls import CachedCalls
@@ -146,6 +146,7 @@ def outdated(
 @click.option(
     "--from",
     "modules",
+    type=not_empty,
     multiple=True,
     metavar="MODULE",
     help="Import this module or script to find the change, as `outdated` has done.",
