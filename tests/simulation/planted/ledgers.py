@@ -14,7 +14,7 @@ from tests.simulation.worlds.plan import numbered_keys
 from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.control.joining import Joining
 from tiercluster.node.control.resumption import Resumption
-from tiercluster.node.maintenance.restart import Startup
+from tiercluster.node.maintenance.restart import Startup, Validity
 from tiercluster.node.peers.replication.barriers import Barriers
 from tiercluster.node.peers.replication.replica_state import ReplicaState
 from tiercluster.node.store.entries.entry_store import TIER_OUT_OF_SERVICE, EntryStore
@@ -77,7 +77,12 @@ def _any_change(self: Any, origin: Any) -> Any:
 
 
 def _only_after_a_stop(original: Any) -> Any:
-    return lambda self, opened: not self.has_crashed and original(self, opened)
+    def assess(self: Startup, me: Any, disk: Any) -> Any:
+        validity = original(self, me, disk)
+        is_given_up = self.has_crashed and validity is Validity.OUTDATED
+        return Validity.UNCHECKABLE if is_given_up else validity
+
+    return assess
 
 
 def _only_owned(original: Any) -> Any:
@@ -170,7 +175,7 @@ LEDGER_BUGS = {
         "left_behind",
     ),
     "a node that crashed alone wipes its disk": _bug(
-        wrapped(Startup, "_can_be_checked", _only_after_a_stop), 0, SPARED, 3, "alone"
+        wrapped(Startup, "_assess_validity", _only_after_a_stop), 0, SPARED, 3, "alone"
     ),
     "lost slots are not counted": _bug(
         set_to(ReplicaState, "count_lost", lambda self, slots: None), 1, REPORTED, 3, "wiped"

@@ -505,7 +505,8 @@ class Startup(Job):
         self.in_memory = None
         if frozen is not None and me is not None and me.saved_incarnation:
             snapshot = frozen.snapshot
-            if me.saved_incarnation == snapshot.incarnation and self._is_snapshot_valid(snapshot):
+            is_expected = me.saved_incarnation == snapshot.incarnation
+            if is_expected and not self._was_emptied_since(snapshot):
                 self._resume_replication(snapshot, frozen.unreplicated, self.store.min_epochs)
 
         if me is None or not me.incarnation or me.incarnation != ownership.incarnation:
@@ -567,58 +568,59 @@ class Startup(Job):
         self.saved_entry_count = 0
 
     def _assess_validity(self, me: Member, disk: _OpenedDisk) -> Validity:
-        """Work out from the tier map how far the entries on the disk can still be trusted.
+        """Work out from the tier map how far the entries on the disk can still be trusted."""
+        current_map = self.view.map
 
-        - CURRENT: they have missed no write.
-        - FOREIGN: they belong to another cluster, or to a later state of this one.
-        - UNWANTED: the disk has been drained, or is another cluster's and is empty.
-        - OUTDATED: some may be stale, but other nodes can tell which.
-        - UNCHECKABLE: some may be stale, and nobody can tell which.
-        """
-        if self._is_disk_current(me, disk):
-            return Validity.CURRENT
-
-        has_index = bool(disk.opened.index)
-        if has_index:
-            saved_map = disk.snapshot.map
-            if self._has_values and not self.view.map.descends_from(saved_map):
-                # Normally a node with such a disk refuses to join, but this disk opened too late.
-                return Validity.FOREIGN
-            if saved_map.cluster_id != self.view.map.cluster_id:
-                return Validity.UNWANTED
-
-        if self.store.tier_health.is_drained(COLD):
-            return Validity.UNWANTED
-
-        # If the disk opens so late that new entries have been stored, a key could exist twice.
-        can_load = self.store.tier_health.tiers[COLD].is_usable and self.store.entry_count == 0
-        if can_load and self._can_be_checked(disk):
-            return Validity.OUTDATED
-        return Validity.UNCHECKABLE
-
-    def _is_disk_current(self, me: Member, disk: _OpenedDisk) -> bool:
-        """Return whether the disk has slots of this node, and has missed no acknowledged write."""
+        # Is this the disk that the tier map records as still current?
         if not me.saved_incarnation or self.state is DiskState.NO_INDEX:
-            return False
-
-        # It must be the disk that the tier map records as still current.
-        if self.has_crashed and self._found_ledger is not None:
+            is_expected_disk = False
+        elif self.has_crashed and self._found_ledger is not None:
             # A crash leaves no marker, but the ledger lists the processes that have used it. The
             # process that the tier map remembers must be one of them.
             is_from_last_process = process_of(me.saved_incarnation) in self._found_ledger.processes
-            is_invalidated = self.view.map.invalidates_ledger(me.id, disk.snapshot.map)
+            is_invalidated = current_map.invalidates_ledger(me.id, disk.snapshot.map)
             is_expected_disk = me.has_crashed and is_from_last_process and not is_invalidated
         else:
             # After a clean stop, the marker says which incarnation of this node has closed the
             # disk. It also has the disk's generation, which rises whenever the disk is emptied.
             expected_marker = (me.saved_incarnation, me.tier(Tier.COLD).generation)
             is_expected_disk = disk.opened.marker == expected_marker
-        if not is_expected_disk:
-            return False
 
-        snapshot = disk.snapshot
-        has_slots = bool(self._still_owned_slots(snapshot) or self._valid_slots(snapshot))
-        return has_slots and self._is_snapshot_valid(snapshot)
+        if is_expected_disk:
+            snapshot = disk.snapshot
+            has_slots = bool(self._still_owned_slots(snapshot) or self._valid_slots(snapshot))
+            if has_slots and not self._was_emptied_since(snapshot):
+                return Validity.CURRENT
+
+        # It may belong to another cluster, or to a later state of this one, or have been drained.
+        has_index = bool(disk.opened.index)
+        if has_index:
+            if self._has_values and not current_map.descends_from(disk.snapshot.map):
+                # Normally a node with such a disk refuses to join, but this disk opened too late.
+                return Validity.FOREIGN
+            if disk.snapshot.map.cluster_id != current_map.cluster_id:
+                return Validity.UNWANTED
+        if self.store.tier_health.is_drained(COLD):
+            return Validity.UNWANTED
+
+        # Some entries may be stale, so they are loaded only if other nodes can tell which.
+        # If the disk opens so late that new entries have been stored, a key could exist twice.
+        can_load = self.store.tier_health.tiers[COLD].is_usable and self.store.entry_count == 0
+        if not can_load or not has_index:
+            return Validity.UNCHECKABLE
+
+        # The check happens while the slots are copied to this node (a backfill). Only persistent
+        # entries can be checked without one, against the logs of changed keys.
+        if not me.is_backfilling and self._found_ledger is None:
+            return Validity.UNCHECKABLE
+
+        # The nodes compare the entries' version numbers. A cluster that was recovered by force or
+        # restored from a backup may use the same number for another value.
+        saved_map = disk.snapshot.map
+        is_from_earlier_map = (
+            saved_map.recovery == current_map.recovery and saved_map.version < current_map.version
+        )
+        return Validity.OUTDATED if is_from_earlier_map else Validity.UNCHECKABLE
 
     def _hide_until_checked(self, disk: _OpenedDisk, slots: Sequence[int]) -> None:
         """Hide the saved entries of these slots until other nodes confirm that they are current."""
@@ -661,30 +663,6 @@ class Startup(Job):
             saved_holders = holders_and_guests(snapshot.map)
             return {slot: baseline for slot in slots if self.view.node in saved_holders[slot]}
         return {slot: baseline for slot in slots if slot in snapshot.slots}
-
-    def _can_be_checked(self, disk: _OpenedDisk) -> bool:
-        """Return whether other nodes can tell which entries on this disk are still current.
-
-        They compare the entries' version numbers. So the disk must come from an earlier time of
-        this very cluster. A cluster that was founded anew, recovered by force or restored from a
-        backup may use the same number for another value.
-        """
-        if not disk.opened.index:
-            return False
-
-        is_backfilling = self.view.me is not None and self.view.me.is_backfilling
-        # The check happens while the slots are copied to this node (a backfill). Only persistent
-        # entries can be checked without one, against the logs of changed keys.
-        if not is_backfilling and self._found_ledger is None:
-            return False
-
-        saved_map = disk.snapshot.map
-        current_map = self.view.map
-        return (
-            saved_map.cluster_id == current_map.cluster_id
-            and saved_map.recovery == current_map.recovery
-            and saved_map.version < current_map.version
-        )
 
     def _resume(self, disk: _OpenedDisk, now: float) -> None:
         """Load the entries of a disk that is still up to date, and resume replicating them.
@@ -731,19 +709,12 @@ class Startup(Job):
         if is_ledger_missing:
             self.store.completeness.mark_rows_unknown(valid_slots)
 
-    def _is_snapshot_valid(self, snapshot: SlotSnapshot) -> bool:
-        """Return whether the cluster has not reset this node to empty since it saved these slots.
+    def _was_emptied_since(self, snapshot: SlotSnapshot) -> bool:
+        """Return whether the cluster has reset this node to empty since it saved these slots.
 
         The tier map records the last such reset, so one that this process never saw counts too.
         """
-        return self.view.me is not None and self.view.me.emptied_version <= snapshot.map.version
-
-    def _has_missed_no_write(self, snapshot: SlotSnapshot) -> bool:
-        """Return whether the saved slots have missed no acknowledged write.
-
-        That is so if this node stored them until the whole cluster stopped, and has not crashed.
-        """
-        return self._held_slots_until_stop(snapshot) and not self.has_crashed
+        return self.view.me is None or self.view.me.emptied_version > snapshot.map.version
 
     def _held_slots_until_stop(self, snapshot: SlotSnapshot) -> bool:
         """Return whether this node stored the snapshot's slots until the whole cluster stopped.
@@ -752,7 +723,7 @@ class Startup(Job):
         """
         previous_map = self.view.previous
         is_first_map_after_stop = previous_map.is_stopped and self.view.map.follows(previous_map)
-        if not is_first_map_after_stop or not self._is_snapshot_valid(snapshot):
+        if not is_first_map_after_stop or self._was_emptied_since(snapshot):
             return False
 
         was_saved_just_before_stop = previous_map.stop.since == snapshot.map.version + 1
@@ -767,75 +738,59 @@ class Startup(Job):
         return frozenset(slot for slot in snapshot.owned if _owner(current_holders[slot]) == node)
 
     def _valid_slots(self, snapshot: SlotSnapshot) -> frozenset[int]:
-        """Return the slots whose saved entries may be served without validation."""
-        if self.has_crashed:
-            return self._valid_slots_after_crash(snapshot)
-        return self._valid_slots_after_clean_stop(snapshot)
+        """Return the slots whose saved entries may be served without validation.
 
-    def _valid_slots_after_crash(self, snapshot: SlotSnapshot) -> frozenset[int]:
-        """Return the owned slots whose values on disk may be served after this node has crashed.
-
-        The last writes may have reached only this disk, or only a replica, so one side must give
-        way. A replica wins if it is "intact", which means that it has kept all its entries. So this
-        disk is used where no replica is intact, or where it is known to agree with them.
+        The last writes before a stop or a crash may have reached only some of a slot's nodes. So
+        our copy is valid only if it takes precedence over the others, or they will agree with it.
         """
-        saved_holders = holders_and_guests(snapshot.map)
-        current_holders = holders_and_guests(self.view.map)
-        intact_members = self._intact_members()
-        owned_slots = self._still_owned_slots(snapshot)
-
-        # Only replicas that held the slot both then and now matter. A newer replica was filled
-        # after this disk's last commit, so it does not contradict the disk.
-        slots_without_intact_replica = {
-            slot
-            for slot in owned_slots
-            if not intact_members.intersection(saved_holders[slot], current_holders[slot])
-        }
-
-        # If the last process saved its missed changes, the disk is known to match the replicas in
-        # the slots without changes in flight. Its values must be kept there, because a replica that
-        # was filled while the disk was failing is missing some of them.
-        agreeing_slots = set[int]()
-        if self.missed_changes is not None:
-            ledger = self.missed_changes.ledger
-            me = self.view.members[self.view.node]
-            if process_of(me.saved_incarnation) in ledger.processes:
-                agreeing_slots = set(range(SLOTS)).difference(read_header(ledger.header).unsettled)
-
-        return owned_slots & (slots_without_intact_replica | agreeing_slots)
-
-    def _valid_slots_after_clean_stop(self, snapshot: SlotSnapshot) -> frozenset[int]:
-        """Return the slots whose saved entries may be served at once after a clean stop.
-
-        The last writes may have reached only some of a slot's nodes. So this node's copy is valid
-        only if it takes precedence over the other copies, or if the owner can make them equal.
-        """
-        # Our copy takes precedence if we still own the slot, or come first among its holders that
-        # have kept all their entries.
         saved_holders = holders_and_guests(snapshot.map)  # by slot, the owner and then the replicas
-        intact_members = self._intact_members()
-        valid_slots = self._still_owned_slots(snapshot) | {
+        owned_slots = self._still_owned_slots(snapshot)
+        members = self.view.map.members
+        intact_members = {member.id for member in members if member.intact_version}
+
+        if self.has_crashed:
+            # An intact replica takes precedence over a crashed owner. Only replicas that held the
+            # slot both then and now matter. A newer replica was filled after this disk's last
+            # commit, so it does not contradict the disk.
+            current_holders = holders_and_guests(self.view.map)
+            slots_without_intact_replica = {
+                slot
+                for slot in owned_slots
+                if not intact_members.intersection(saved_holders[slot], current_holders[slot])
+            }
+
+            # If the last process saved its missed changes, the disk is known to match the replicas
+            # in the slots without changes in flight. Its values must be kept there, because a
+            # replica that was filled while the disk was failing is missing some of them.
+            agreeing_slots = set[int]()
+            if self.missed_changes is not None:
+                ledger = self.missed_changes.ledger
+                me = self.view.members[self.view.node]
+                if process_of(me.saved_incarnation) in ledger.processes:
+                    unsettled_slots = read_header(ledger.header).unsettled
+                    agreeing_slots = set(range(SLOTS)).difference(unsettled_slots)
+
+            return owned_slots & (slots_without_intact_replica | agreeing_slots)
+
+        # After a clean stop, our copy takes precedence if we still own the slot, or come first
+        # among its intact holders.
+        valid_slots = owned_slots | {
             slot
             for slot in snapshot.slots
             if _first_among(saved_holders[slot], intact_members) == self.view.node
         }
-        if not self._has_missed_no_write(snapshot):
+        if not self._held_slots_until_stop(snapshot):
             return valid_slots
 
-        # An owner can resend its last writes, unless it has crashed while its replicas lacked some.
+        # We have missed no acknowledged write, so an owner makes our other copies equal by
+        # resending its last writes. It cannot if it has crashed while its replicas lacked some.
         crashed_members = {
-            member.id
-            for member in self.view.map.members
-            if member.saved_incarnation and member.has_crashed
+            member.id for member in members if member.saved_incarnation and member.has_crashed
         }
         unable_to_resend = crashed_members.difference(self.view.previous.stop.replicated)
         return valid_slots | {
             slot for slot in snapshot.slots if _owner(saved_holders[slot]) not in unable_to_resend
         }
-
-    def _intact_members(self) -> set[str]:
-        """Return the ids of the members that have kept all their entries through the last stop."""
-        return {member.id for member in self.view.map.members if member.intact_version}
 
     def _resume_replication(
         self, snapshot: SlotSnapshot, unreplicated: Unreplicated, min_epochs: Sequence[int]
@@ -871,7 +826,8 @@ class Startup(Job):
 
         # Its version is the last under which this node certainly held the saved slots.
         version = self.view.version - 1
-        if not self._has_missed_no_write(snapshot):
+        has_missed_no_write = self._held_slots_until_stop(snapshot) and not self.has_crashed
+        if not has_missed_no_write:
             me = self.view.me
             version = min(version, me.intact_version if me is not None else 0)
         resumed_map = replace(snapshot.map, members=tuple(members), version=version)
