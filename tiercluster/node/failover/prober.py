@@ -265,7 +265,11 @@ class Prober:
             state.has_recovered = False  # Its next failure counts as a first one.
 
     def tick(self, now: float, jitter: float) -> tuple[Step, ...]:
-        """Fail the probes that have timed out, and return the steps that are due for all tiers."""
+        """Return what is now due for the failed tiers: probes, and changes of their health.
+
+        After its hold-down, a tier is probed repeatedly. The first success makes it RECOVERING in
+        the tier map, and enough successes in a row put it back into service.
+        """
         for state in self._states.values():
             sent_at = state.probe_sent_at
             if sent_at is not None and now - sent_at > PROBE_TIMEOUT_S:
@@ -273,39 +277,29 @@ class Prober:
 
         steps: list[Step] = []
         for state in self._states.values():
-            steps += self._advance_recovery(state, now)
+            is_probe_due = now >= state.next_probe_at
+            if state.phase is Phase.HELD_DOWN and is_probe_due:
+                state.phase = Phase.PROBING
+
+            if state.health is Health.RECOVERING and state.last_error is not None:
+                steps.append(ProposeFailed(state.tier, state.last_error))
+            if state.phase is not Phase.PROBING:
+                continue
+
+            has_passed = self._has_passed_probes(state, now)
+            if has_passed and not self._should_wait_for_other_tiers(state, now):
+                stable_s = now - state.first_success_at
+                steps.append(ProposeRecovered(state.tier, state.success_streak, stable_s))
+            elif state.success_streak > 0 and state.health is Health.DOWN:
+                steps.append(ProposeRecovering(state.tier))
+
+            # Only one probe runs at a time.
+            if is_probe_due and state.probe_sent_at is None:
+                state.probe_sent_at = now
+                steps.append(ProbeNow(state.tier))
         return tuple(steps)
 
     # --- decisions ------------------------------------------------------------------------------
-
-    def _advance_recovery(self, state: _TierState, now: float) -> list[Step]:
-        """Return what is now due for one failed tier: a probe, or a change of its health.
-
-        After a waiting period (HELD_DOWN), the tier is probed repeatedly. The first success makes
-        it RECOVERING in the tier map, and enough successes in a row put it back into service.
-        """
-        is_probe_due = now >= state.next_probe_at
-        if state.phase is Phase.HELD_DOWN and is_probe_due:
-            state.phase = Phase.PROBING
-
-        steps: list[Step] = []
-        if state.health is Health.RECOVERING and state.last_error is not None:  # A probe failed.
-            steps.append(ProposeFailed(state.tier, state.last_error))
-        if state.phase is not Phase.PROBING:
-            return steps
-
-        has_passed = self._has_passed_probes(state, now)
-        if has_passed and not self._should_wait_for_other_tiers(state, now):
-            stable_s = now - state.first_success_at
-            steps.append(ProposeRecovered(state.tier, state.success_streak, stable_s))
-        elif state.success_streak > 0 and state.health is Health.DOWN:
-            steps.append(ProposeRecovering(state.tier))
-
-        # Only one probe runs at a time.
-        if is_probe_due and state.probe_sent_at is None:
-            state.probe_sent_at = now
-            steps.append(ProbeNow(state.tier))
-        return steps
 
     def _has_passed_probes(self, state: _TierState, now: float) -> bool:
         """Return whether enough probes in a row have succeeded, over a long enough time."""

@@ -46,7 +46,7 @@ from tiercluster.tiermap import (
     evidence,
 )
 
-from .prober import ProbeNow, Prober, ProposeFailed, ProposeRecovered, ProposeRecovering, Step
+from .prober import ProbeNow, Prober, ProposeFailed, ProposeRecovered, ProposeRecovering
 from .recovery_table import AttemptResult, FailoverAttempt, check_failover
 from .tier_health import is_trip_over
 
@@ -299,10 +299,38 @@ class TierFailover:
         # could never recover if the result had to wait.
         for step in steps:
             record = member.tier(step.tier)
-            proposal = self._proposal_for_step(record, step)
-            must_wait = step.tier in proposal_by_tier and not record.suspect
-            if proposal is not None and not must_wait:
-                proposal_by_tier[step.tier] = proposal
+            if step.tier in proposal_by_tier and not record.suspect:
+                continue
+
+            ref = TierRef(self._node, record.tier)
+            change: Command
+            match step:
+                case ProbeNow():
+                    continue
+                case ProposeFailed(reason=error):
+                    proposal_by_tier[step.tier] = self._failure_proposal(
+                        record, f"a probe failed: {error}", evidence(probe=error)
+                    )
+                    continue
+                case ProposeRecovering():
+                    change = TierRecovering(
+                        id="",
+                        by=self._node,
+                        ref=ref,
+                        generation=record.generation,
+                        evidence=evidence(probe="succeeded"),
+                    )
+                case ProposeRecovered(successes=successes, stable_s=stable_s):
+                    change = TierRecovered(
+                        id="",
+                        by=self._node,
+                        ref=ref,
+                        generation=record.generation,
+                        keep=self._may_keep_entries(record.tier),
+                        evidence=evidence(probes=successes, stable_s=round(stable_s, 3)),
+                    )
+            change_key = (type(change).__name__, record.generation)
+            proposal_by_tier[step.tier] = Proposal(str(ref), change_key, change)
         proposals = _merge_recoveries(list(proposal_by_tier.values()))
 
         # A finished drain gets `Drained`.
@@ -336,40 +364,6 @@ class TierFailover:
             is_slow=is_slow,
         )
         return Proposal(str(command.ref), ("failed", record.generation), command)
-
-    def _proposal_for_step(self, record: TierRecord, step: Step) -> Proposal | None:
-        """Build the proposal to mark a probed tier as failed, recovering or recovered.
-
-        ``step`` is the prober's decision. Return None if it only asks for another probe.
-        """
-        ref = TierRef(self._node, record.tier)
-        command: Command
-        match step:
-            case ProbeNow():
-                return None
-            case ProposeFailed(reason=error):
-                reason = f"a probe failed: {error}"
-                return self._failure_proposal(record, reason, evidence(probe=error))
-            case ProposeRecovering():
-                command = TierRecovering(
-                    id="",
-                    by=self._node,
-                    ref=ref,
-                    generation=record.generation,
-                    evidence=evidence(probe="succeeded"),
-                )
-            case ProposeRecovered(successes=successes, stable_s=stable_s):
-                command = TierRecovered(
-                    id="",
-                    by=self._node,
-                    ref=ref,
-                    generation=record.generation,
-                    keep=self._may_keep_entries(record.tier),
-                    evidence=evidence(probes=successes, stable_s=round(stable_s, 3)),
-                )
-
-        key = (type(command).__name__, record.generation)
-        return Proposal(subject=str(ref), key=key, command=command)
 
     def _may_keep_entries(self, tier: Tier) -> bool:
         """Return whether a recovered tier may keep its entries.

@@ -97,13 +97,10 @@ class Probes:
         # A tier in service may always be probed. A failed tier gets a trial probe now and then.
         probe_id = breaker.try_probe(now)
         is_trial_granted = probe_id is not None
-        if is_trial_granted or breaker.allows(now):
-            self._start_probe(tier_index, probe_id, now)
-        else:
+        if not is_trial_granted and not breaker.allows(now):
             self.outbox.control(ProbeDenied(tier, breaker.probe_wait_s(now)))
+            return
 
-    def _start_probe(self, tier_index: TierIndex, probe_id: int | None, now: float) -> None:
-        """Start a probe of a tier. ``probe_id`` comes from its breaker; None if that is closed."""
         if tier_index != COLD:
             failure = probe_memory(self.store, tier_index)
             self._finish_probe(tier_index, probe_id, failure, took_s=0.0, now=now)
@@ -119,60 +116,41 @@ class Probes:
 
         ``probe_id`` identifies the probe to the tier's circuit breaker, if that is waiting for it.
         """
-        match outcome:
-            case ColdDone(_, took_s, is_empty, has_ledger):  # it works, but may be wiped or slow
-                is_emptied = self._forget_lost_data(is_empty, has_ledger)
-                failure = self._failure_of_speed(took_s)
-                if failure is None:
-                    self.recovery.write_succeeded(COLD)
-                self._finish_probe(COLD, probe_id, failure, took_s, now, is_emptied=is_emptied)
+        if isinstance(outcome, Failure):
+            # If the disk is full, deleting the files of discarded blocks may help.
+            if outcome.kind is FailureKind.NO_SPACE and self.store.log.has_discarded_blocks:
+                trim(self.store, self.cold_queue, self.store.budget.log_bytes, now)
+            self._finish_probe(COLD, probe_id, outcome, took_s=self._deadline_s, now=now)
+            return
+        if not isinstance(outcome, ColdDone):  # no real result, so the probe has to be repeated
+            self._finish_probe(COLD, probe_id, _BUSY, took_s=0.0, now=now)
+            return
 
-            case Failure():
-                # If the disk is full, deleting the files of discarded blocks may help.
-                if outcome.kind is FailureKind.NO_SPACE and self.store.log.has_discarded_blocks:
-                    trim(self.store, self.cold_queue, self.store.budget.log_bytes, now)
-                self._finish_probe(COLD, probe_id, outcome, took_s=self._deadline_s, now=now)
-
-            case _:  # no real result, so the probe has to be repeated
-                self._finish_probe(COLD, probe_id, _BUSY, took_s=0.0, now=now)
-
-    def _failure_of_speed(self, took_s: float) -> Failure | None:
-        """Return a failure if a disk has answered a probe correctly, but is too slow to return."""
-        if took_s > self._deadline_s:
-            return _LATE
-        is_out = not self.store.tier_health.tiers[COLD].is_readable
-        return _STILL_SLOW if is_out and self.slow_disk.must_stay_out else None
-
-    def _forget_lost_data(self, is_empty: bool, has_ledger: bool) -> bool:
-        """Forget the data that a probe has found missing, because the disk was replaced or wiped.
-
-        The disk has a ledger of the persistent entries, and a log of all others.
-
-        Args:
-            is_empty: The probe found no blocks in the log.
-            has_ledger: It found the ledger that this node expects.
-
-        Returns:
-            Whether all of the tier's data is gone.
-        """
-        # Compare what the probe has found with what this node believes to be on the disk.
-        has_lost_log = is_empty and self.store.budget.log_bytes > 0
+        # The disk works, but it may have been replaced or wiped. Compare what the probe has found
+        # with what this node believes to be there. After a restart, that includes saved entries
+        # that have not been loaded yet, which `found_empty` gives up.
+        has_lost_log = outcome.is_empty and self.store.budget.log_bytes > 0
         expected_a_ledger = any(self.ledger_writer.commits_on_disk)  # (0, 0) without a ledger
+        has_lost_saved_entries = outcome.is_empty and self.found_empty(outcome.has_ledger)
 
-        # After a restart, the node may still be waiting to load the entries that it saved at its
-        # shutdown. `found_empty` gives those up, and returns whether there were any.
-        has_lost_saved_entries = is_empty and self.found_empty(has_ledger)
-
-        # The persistent entries have survived, so at most the log of the other entries is gone.
-        if has_ledger:
+        is_emptied = False
+        if outcome.has_ledger:  # The persistent entries have survived, so at most the log is gone.
             if has_lost_log:
                 self.store.abandon_log()
-            return False
-
-        has_lost_everything = has_lost_saved_entries or has_lost_log or expected_a_ledger
-        if has_lost_everything:
+        elif has_lost_saved_entries or has_lost_log or expected_a_ledger:
             self.store.abandon(COLD)
-        return has_lost_everything
+            is_emptied = True
+
+        # It may also be too slow to return.
+        is_out = not self.store.tier_health.tiers[COLD].is_readable
+        if outcome.took_s > self._deadline_s:
+            failure = _LATE
+        elif is_out and self.slow_disk.must_stay_out:
+            failure = _STILL_SLOW
+        else:
+            failure = None
+            self.recovery.write_succeeded(COLD)
+        self._finish_probe(COLD, probe_id, failure, outcome.took_s, now, is_emptied=is_emptied)
 
     def _finish_probe(
         self,
