@@ -455,7 +455,25 @@ class Backfill(Job):
             if not is_copied:
                 del self._backfills[job.node]  # The receiver will ask for a new backfill.
                 return
-            self._end_page(job)
+
+            # Keys are listed slot by slot, so a slot is finished once the listing has passed it.
+            finished_slots = tuple(
+                slot for slot in job.page_slots if _start_of(slot + 1) <= job.position
+            )
+            job.page_slots = job.page_slots[len(finished_slots) :]
+
+            # The next page needs a new comparison with the replica's disk if it lies beyond this.
+            if job.comparison and job.position >= job.comparison.end:
+                job.comparison = None
+            job.position %= END_OF_SCAN  # After the last slot, wrap around to the first.
+
+            # Tell the receiver which slots are complete, with the loss number from its request.
+            loss_numbers = [job.loss_numbers.pop(slot) for slot in finished_slots]
+            oldest_loss_number = min(loss_numbers, default=0)
+            if job.node == _THIS_NODE:
+                self._completeness.complete(finished_slots, oldest_loss_number)
+            else:
+                self.sender.send_backfill_done(job.node, finished_slots, oldest_loss_number)
 
     def _copy_page(self, job: _BackfillJob, page: list[bytes], fetched: Fetched) -> Steps[bool]:
         """Copy the entries of a page of keys, in as many steps as that takes.
@@ -555,30 +573,6 @@ class Backfill(Job):
         self.sender.send_backfill(
             job.node, slot, key, entry.version, entry.flags, entry.expires, entry.value, is_optional
         )
-
-    def _end_page(self, job: _BackfillJob) -> None:
-        """Finish a page of keys, and tell the receiver which slots are now completely copied.
-
-        Keys are listed slot by slot, so a slot is finished once the listing has passed its end.
-        """
-        finished_slots = tuple(
-            slot for slot in job.page_slots if _start_of(slot + 1) <= job.position
-        )
-        job.page_slots = job.page_slots[len(finished_slots) :]
-
-        # The next page needs a new comparison with the replica's disk if it lies beyond this one.
-        if job.comparison and job.position >= job.comparison.end:
-            job.comparison = None
-        job.position %= END_OF_SCAN  # After the last slot, wrap around to the first.
-
-        # When it asked for a slot, the receiver said how often it had lost entries so far. It gets
-        # that loss number back, to tell whether it has lost more during the copying.
-        loss_numbers = [job.loss_numbers.pop(slot) for slot in finished_slots]
-        oldest_loss_number = min(loss_numbers, default=0)
-        if job.node == _THIS_NODE:
-            self._completeness.complete(finished_slots, oldest_loss_number)
-        else:
-            self.sender.send_backfill_done(job.node, finished_slots, oldest_loss_number)
 
     def counters(self) -> Counters:
         return (
