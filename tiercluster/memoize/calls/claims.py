@@ -605,7 +605,17 @@ def store(
     """
     first = entries[0]
     if isinstance(first.data, Large):  # it is always alone in its request
-        yield from _store_large(api, first, ttl_s, may_sync_later=may_sync_later)
+        new_version = yield from api.store_large_if(
+            Mode.CAS,
+            first.claim.encoded_key,
+            first.data,
+            first.flags,
+            ttl_s,
+            expected=first.claim.version,
+            attachment=first.record,
+            may_sync_later=may_sync_later,
+        )
+        first.claim.state = State.STORED if new_version else State.REJECTED
         return
 
     claims, datas, flags, records = zip(*entries, strict=True)
@@ -634,25 +644,6 @@ def store(
 
     if UNSTORED in write.versions:
         raise no_room_error()
-
-
-def _store_large(
-    api: Api, entry: Entry, ttl_s: float | None, *, may_sync_later: bool
-) -> Procedure[None]:
-    """Store one large result if its key is unchanged, and mark its claim as stored or rejected."""
-    assert isinstance(entry.data, Large)
-    claim = entry.claim
-    new_version = yield from api.store_large_if(
-        Mode.CAS,
-        claim.encoded_key,
-        entry.data,
-        entry.flags,
-        ttl_s,
-        expected=claim.version,
-        attachment=entry.record,
-        may_sync_later=may_sync_later,
-    )
-    claim.state = State.STORED if new_version else State.REJECTED
 
 
 # --- withdrawing claims ---------------------------------------------------------------------------

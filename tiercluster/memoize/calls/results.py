@@ -333,25 +333,13 @@ class CacheFill:
     ) -> Procedure[RunResults]:
         """Compute results whose keys another caller has claimed, with a backup key for each.
 
-        That caller may read other files than we do, or fail and give up the key. Our result then
-        goes under the backup key. That key is claimed before the function runs, so that an
-        invalidation during the run applies to it, too.
-        """
-        yield from claims.take_free_variants(self._api, list(self._backup_claims.values()))
-        results = yield from computation
-        results = yield from self._move_to_backup_keys(results)
-
-        unused_backups = list(self._backup_claims.values())
-        yield from claims.withdraw(unused_backups)
-        return results
-
-    def _move_to_backup_keys(self, results: RunResults) -> Procedure[RunResults]:
-        """Move results to a second key, so that they do not displace those of another caller.
-
         Two colleagues may compute the same call at once, but from different versions of an input
-        file. Both results should be kept. So the caller that came second has reserved a backup key
-        before its run, and now switches to that key where necessary.
+        file, and both results should be kept. The other caller may also fail, and give up the key.
         """
+        # The backup keys are claimed first, so that an invalidation during the run applies to them.
+        yield from claims.take_free_variants(self._api, list(self._backup_claims.values()))
+        results = list((yield from computation))
+
         to_move = {}
         for index, backup in self._backup_claims.items():
             candidate = results[index]
@@ -361,17 +349,30 @@ class CacheFill:
         # Ask the cluster which results need their backup keys. If it cannot tell, all do.
         already_cached = set[int]()
         with suppress(TierclusterError):
-            to_move = yield from self._select_needing_backup(to_move)
+            # A result without inputs equals the other caller's, so it stays under the normal key,
+            # unless that key has been written or deleted during our run.
+            claims_without_inputs = []
+            for index, result in to_move.items():
+                trace = unpack_trace(result.metadata.trace)
+                has_recorded_inputs = self._extra_inputs or (trace is not None and trace.inputs)
+                if not has_recorded_inputs:
+                    claims_without_inputs.append(self._claims[index])
+            staying_claims = yield from claims.find_intact(claims_without_inputs)
+            to_move = {
+                index: result
+                for index, result in to_move.items()
+                if self._claims[index] not in staying_claims
+            }
+
             calls = [result.call for result in to_move.values()]
             choices = yield from self._context.variants.choose(calls, force_search=True)
             indexed_choices = zip(to_move, choices, strict=True)
             already_cached = {index for index, choice in indexed_choices if choice.cached}
 
-        updated_results = list(results)
         for index, result in to_move.items():
             if index in already_cached:
                 # The other caller has stored a result that is valid for our files, so drop ours.
-                updated_results[index] = Outcome(result.value, Status.SUPERSEDED)
+                results[index] = Outcome(result.value, Status.SUPERSEDED)
                 continue
 
             backup = self._backup_claims.pop(index)
@@ -379,35 +380,11 @@ class CacheFill:
             backup_key = ResultKey.parse(backup.encoded_key)
             assert backup_key is not None
             call = self._context.keys.scheme.in_variant(result.call, backup_key.variant)
-            updated_results[index] = result._replace(call=call)
-        return updated_results
+            results[index] = result._replace(call=call)
 
-    def _select_needing_backup(
-        self, results: dict[int, Storable]
-    ) -> Procedure[dict[int, Storable]]:
-        """Return the results that cannot stay under their normal keys, by the index of the call.
-
-        Another caller is computing the same calls, and a key holds only one result. Our result
-        stays under the normal key only if both of these are true:
-
-        1. It has read no files or variables. It then equals the other caller's result, so it does
-           not matter which of the two is kept.
-        2. Nobody has written or deleted the key during our run, so our claim is still intact.
-           Otherwise the compare-and-set that stores the result would fail.
-        """
-        claims_without_inputs = []
-        for index, result in results.items():
-            trace = unpack_trace(result.metadata.trace)
-            has_recorded_inputs = self._extra_inputs or (trace is not None and trace.inputs)
-            if not has_recorded_inputs:
-                claims_without_inputs.append(self._claims[index])
-        staying_claims = yield from claims.find_intact(claims_without_inputs)
-
-        return {
-            index: result
-            for index, result in results.items()
-            if self._claims[index] not in staying_claims
-        }
+        unused_backups = list(self._backup_claims.values())
+        yield from claims.withdraw(unused_backups)
+        return results
 
     # --- after the run ----------------------------------------------------------------------------
 
