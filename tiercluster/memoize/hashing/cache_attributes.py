@@ -108,10 +108,11 @@ def _guess_role(cls: type, name: str) -> AttributeRole:
 
     # For a private attribute, go by how the methods write to it. A lazy value is loaded on first
     # use, and a memo is a dict that only stores the results that it has not found.
-    is_only_loaded_lazily = _writes_other_than_resets(cls, name) == {_WriteKind.LAZY_LOAD}
+    writes = _writes_other_than_resets(cls, name)
+    is_only_loaded_lazily = writes == {_WriteKind.LAZY_LOAD}
     if is_only_loaded_lazily or _is_behind_cython_property(cls, name):
         return AttributeRole.LAZY_VALUE
-    if _writes_other_than_resets(cls, name) and not _may_be_mutated(cls, name):
+    if writes and not _may_be_mutated(cls, name):
         return AttributeRole.MEMO
     if not is_user_code(cls) and _is_added_after_construction(cls, name):
         return AttributeRole.METADATA

@@ -193,13 +193,14 @@ def may_affect_later_imports(function: FunctionType) -> bool:
     """Return whether a function may change what later imports give, as by changing `sys.path`."""
     # Find what the local names refer to, as far as that is known without importing.
     local_values = closure_of(function)
-    for statement in analyze(function.__code__).imports:
+    analysis = analyze(function.__code__)
+    for statement in analysis.imports:
         # Take the ``b`` of ``from a import b`` if it is loaded, or else a stand-in for a module.
         namespace = globals_in(_module_bound_by(statement.module, statement))
         imported_name = "".join(statement.attribute_path)  # empty for a plain ``import module``
         local_values[statement.variable] = namespace.get(imported_name, _UNKNOWN_MODULE)
 
-    for use in analyze(function.__code__).uses:
+    for use in analysis.uses:
         variables = function.__globals__ if use.is_global else local_values
         if _may_affect_imports(_value_or_unknown_module(variables, use.name), use):
             return True

@@ -513,12 +513,11 @@ class ReplicaState:
         # An owner can ignore skipped maps: no other node can have served the slot before the owner
         # had confirmed the map that moved it.
         is_still_owner = old_owner == self._node and owner == self._node
-        if may_have_missed_writes and not is_still_owner:
-            return self._gained_event(slot, old_holders, has_skipped_maps=has_skipped_maps)
+        has_gap = may_have_missed_writes and not is_still_owner
 
         # The changes that a new owner resends cover only a change of owner that both nodes saw.
-        has_another_owner = owner not in (self._node, old_owner)
-        if has_skipped_maps and has_another_owner:
+        has_unseen_owner_change = has_skipped_maps and owner not in (self._node, old_owner)
+        if has_gap or has_unseen_owner_change:
             return self._gained_event(slot, old_holders, has_skipped_maps=has_skipped_maps)
 
         if self._must_give_way_to_other_copy(slot, old_holders, old):
