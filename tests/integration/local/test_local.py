@@ -166,7 +166,7 @@ def test_doctor_warns_of_a_size_that_the_disk_cannot_hold(place: Path) -> None:
 @slow
 def test_all_other_commands_say_that_they_need_a_cluster(place: Path) -> None:
     working = {"get", "set", "delete", "ttl", "incr", "scan", "gateway"}
-    working |= {"functions", "clear", "export", "import", "status", "doctor"}
+    working |= {"functions", "clear", "export", "import", "status", "doctor", "outdated", "keep"}
     for name in COMMANDS.keys() - working:
         code, text = command(name, f"--local={place}")
         assert (code, f"`tiercluster {name}` needs a cluster" in text) == (2, True)
