@@ -869,8 +869,8 @@ class Client(BaseClient[Connection]):
                 ``"package:NAME"``, HTTP URLs, and functions whose results go into the key.
             untracked: Names of globals, helpers, closure variables, files and environment
                 variables that should not affect the key. ``"utils.*"`` stands for a whole module,
-                ``"logs/"`` for a directory, and ``"*"`` for everything. ``"package:sklearn"``
-                silences the warning about results from before an upgrade of that library.
+                ``"logs/"`` for a directory, and ``"*"`` for everything. With
+                ``"package:scikit-learn"``, results stay hits after an upgrade of that library.
             watch: Whether to detect the files and environment variables that the function uses.
                 With False, no hook or wrapper is installed, and they are tracked only if they
                 appear as a ``Path`` or in ``depends_on``. The function is still watched when it is
