@@ -49,7 +49,7 @@ def environment_of(pid: int) -> dict[str, str] | None:
         import psutil  # noqa: PLC0415 - Linux does without it
 
         try:
-            return psutil.Process(pid).environ()
+            return dict(psutil.Process(pid).environ())
         except psutil.Error, OSError:
             return None
 

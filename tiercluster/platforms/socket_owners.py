@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from .proc import OWN_PROCESS
 
 if TYPE_CHECKING:
-    import psutil  # type: ignore[import-untyped, unused-ignore]
+    import psutil
 
 _ROOT = 0
 
