@@ -70,7 +70,7 @@ MAX_RESTARTS = 3  # after more restarts of a subcall, its progress no longer ext
 MAX_SLOW_TRIES = 16  # the same limit, for all requests of a subcall
 MAX_REFUSED_S = 20.0  # the same limit in seconds, for a call that a busy node keeps refusing
 MAX_STARVED_S = 3.0  # how late a node that is short of CPU time may be
-MAX_STARVED_TIMEOUTS = 3  # the same for a plain read, in multiples of its timeout
+TIGHT_TIMEOUT_S = 0.9  # just below the default; whoever sets less wants no wait for such a node
 BACKOFF_S = 0.004
 MAX_BACKOFF_S = 0.06
 SILENCE_S = 0.15  # the shortest wait before a request is repeated; doubles each time
@@ -201,10 +201,9 @@ class Attempt:
         recompute a value, or than to raise from a read, which can safely be repeated.
         """
         operation = self.operation
-        if self._is_costly:
+        is_read_that_raises = operation.patience >= Patience.ONCE and not operation.is_write
+        if self._is_costly or (is_read_that_raises and self._timeout_s > TIGHT_TIMEOUT_S):
             return MAX_STARVED_S
-        if operation.patience >= Patience.ONCE and not operation.is_write:
-            return min(MAX_STARVED_TIMEOUTS * self._timeout_s, MAX_STARVED_S)
         return 0.0
 
     def fail(self, error: TierclusterError) -> None:

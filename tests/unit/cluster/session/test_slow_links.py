@@ -355,3 +355,14 @@ def test_heartbeats_keep_a_costly_call_waiting_and_a_read_that_would_raise(
         world.link.pulse.heard_at = world.now
         world.passes(0.1)
     assert world.now - call.began == pytest.approx(waited_s, abs=0.15)
+
+
+def test_heartbeats_do_not_stretch_a_timeout_below_the_default() -> None:
+    world = SessionOnSlowLink()
+    read = GetOp((b"\0k",))
+    read.patience = Patience.ALWAYS
+    call = world.session.begin(read, world.now, world.now + 0.5)
+    while not call.is_done:
+        world.link.pulse.heard_at = world.now
+        world.passes(0.1)
+    assert world.now - call.began == pytest.approx(0.5, abs=0.15)
