@@ -44,6 +44,15 @@ MAX_SOCKET_PATH_BYTES = 103
 SOCKET_PAIR_BYTES = 8192
 
 
+def as_part_of_python[F: Callable[..., Any]](function: F) -> F:
+    """Move a replacement into the standard library, as far as cached functions can tell.
+
+    They look at the stack to learn who has used a file, and would take this module for user code.
+    """
+    function.__code__ = function.__code__.replace(co_filename="<frozen like_macos>")
+    return function
+
+
 def imitate() -> None:
     remove_names()
     add_full_sync()
@@ -71,6 +80,7 @@ def spawn_by_default() -> None:
     context._default_context._default_context = context.SpawnContext()  # noqa: SLF001
 
 
+@as_part_of_python
 def audit(event: str, arguments: tuple[Any, ...]) -> None:
     match event:
         case "open" | "os.listdir" | "os.scandir":
@@ -113,6 +123,7 @@ def add_full_sync() -> None:
     real_control = fcntl.fcntl
     real_sync = os.fsync
 
+    @as_part_of_python
     def control(file: Any, command: int, *arguments: Any) -> Any:
         if command == F_FULLFSYNC:
             return real_sync(file)
@@ -122,6 +133,7 @@ def add_full_sync() -> None:
     fcntl.fcntl = control
 
 
+@as_part_of_python
 def check_path(path: object) -> None:
     """Raise FileNotFoundError if our code asks for a path that only Linux has."""
     if not isinstance(path, str | os.PathLike) or not f"{path}/".startswith(MISSING_PATHS):
@@ -137,6 +149,7 @@ def with_missing_paths(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add `check_path` to a function that has no audit event."""
 
     @wraps(function)
+    @as_part_of_python
     def checked(path: Any, **options: Any) -> Any:
         check_path(path)
         return function(path, **options)
@@ -189,4 +202,5 @@ def check_address(address: object) -> None:
 
 
 if __name__ == "sitecustomize" and sys.platform == "linux":
+    __file__ = os.__file__  # for the same reason as `as_part_of_python`
     imitate()
