@@ -61,7 +61,8 @@ def test_a_listener_is_not_mistaken_for_a_connection_from_its_port(method: Metho
         assert not method(Endpoint.of(listener.getsockname()), Endpoint.of(("127.0.0.1", 1)))
 
 
-@pytest.mark.parametrize("method", ON_LINUX)
+@pytest.mark.linux
+@pytest.mark.parametrize("method", [socket_owners.ask_sock_diag, socket_owners.ask_proc])
 @pytest.mark.parametrize(
     ("uid_map", "is_trusted"),
     [
