@@ -232,6 +232,7 @@ WEEKLY = [
             "integration/performance/test_benchmarks.py::test_the_job_with_a_real_model",
             "compatibility/stack/",
             "unit/memoize/test_bookkeeping.py::test_real",
+            "unit/memoize/test_library_choices.py::test_real",
             "unit/memoize/test_models.py::test_a_sentence_transformer",
             "unit/memoize/test_reach.py::test_streamlit_sessions",
             "unit/values/test_libraries.py::test_lazy_data",

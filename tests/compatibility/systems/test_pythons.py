@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests import ROOT
+from tests.gates.stages import STAGES
 from tests.harness.process import environment, output_of
 
 pytestmark = pytest.mark.alone  # its tests take both cores
@@ -23,10 +24,10 @@ SENSITIVE_TESTS = (
     "tests/unit/platforms",
     "tests/unit/values",
     "tests/compatibility/upgrade",
-    "--deselect=tests/unit/memoize/test_bookkeeping.py::test_real",  # the weekly stage `stack`
+    *(f"--deselect=tests/{prefix}" for prefix in STAGES["stack"].prefixes),  # run weekly
 )
 LISTED_SKIP = re.compile(  # these libraries take gigabytes for each Python
-    "could not import '(torch|xarray|sentence_transformers|streamlit)"
+    "could not import '(torch|xarray)"
 )
 
 

@@ -242,7 +242,7 @@ def test_a_macro_of_duckdb_is_an_input(project: Project) -> None:
 
 
 @pytest.mark.slow
-def test_the_model_of_dspy_is_an_input(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_real_dspy_models_are_inputs(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LITELLM_LOCAL_MODEL_COST_MAP", "True")
     dspy = pytest.importorskip("dspy")
     app = load(project, "import dspy", "return dspy.Predict('q -> answer')(q='Who').answer")
@@ -253,7 +253,7 @@ def test_the_model_of_dspy_is_an_input(project: Project, monkeypatch: pytest.Mon
 
 
 @pytest.mark.slow
-def test_the_api_key_of_a_chosen_model_is_a_secret_outside_the_key(project: Project) -> None:
+def test_real_dspy_models_have_their_api_keys_outside_the_key(project: Project) -> None:
     dspy = pytest.importorskip("dspy")
     app = load(project, "import dspy", "return dspy.Predict('q -> answer').demos")
     keys = set()
@@ -265,7 +265,7 @@ def test_the_api_key_of_a_chosen_model_is_a_secret_outside_the_key(project: Proj
 
 
 @pytest.mark.slow
-def test_the_model_of_llama_index_is_an_input(
+def test_real_llama_index_models_are_inputs(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     core = pytest.importorskip("llama_index.core")
@@ -282,7 +282,7 @@ def test_the_model_of_llama_index_is_an_input(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("declaration", ["_weights: list = PrivateAttr()", "pass"])
-def test_a_private_list_in_the_users_own_model_is_an_input(
+def test_real_llama_index_subclasses_have_their_private_lists_as_inputs(
     project: Project, monkeypatch: pytest.MonkeyPatch, declaration: str
 ) -> None:
     core = pytest.importorskip("llama_index.core")
@@ -313,7 +313,7 @@ def test_a_private_list_in_the_users_own_model_is_an_input(
 
 
 @pytest.mark.slow
-def test_the_users_own_model_of_dspy_is_hashed_without_the_librarys_state(project: Project) -> None:
+def test_real_dspy_subclasses_are_hashed_without_the_librarys_state(project: Project) -> None:
     dspy = pytest.importorskip("dspy")
     imports = """
         import dspy
@@ -331,7 +331,7 @@ def test_the_users_own_model_of_dspy_is_hashed_without_the_librarys_state(projec
 
 
 @pytest.mark.slow
-def test_a_hit_repeats_the_draws_of_a_seeded_faker(project: Project) -> None:
+def test_real_faker_draws_are_repeated_by_a_hit(project: Project) -> None:
     faker = pytest.importorskip("faker")
     app = load(project, "from faker import Faker", "return Faker().name()")
     for seed in (1, 2, 1):
@@ -343,7 +343,7 @@ def test_a_hit_repeats_the_draws_of_a_seeded_faker(project: Project) -> None:
 
 
 @pytest.mark.slow
-def test_the_configuration_of_dask_is_an_input_but_not_its_scheduler(project: Project) -> None:
+def test_real_dask_settings_are_inputs_but_not_the_scheduler(project: Project) -> None:
     dask = pytest.importorskip("dask")
     app = load(project, "import dask.array", "return dask.array.ones(10**8).npartitions")
     usual = app.f()
@@ -354,9 +354,7 @@ def test_the_configuration_of_dask_is_an_input_but_not_its_scheduler(project: Pr
 
 
 @pytest.mark.slow
-def test_the_defaults_of_plotly_are_inputs(
-    project: Project, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_real_plotly_defaults_are_inputs(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
     express = pytest.importorskip("plotly.express")
     app = load(project, "import plotly.express as px", "return px.line(y=[1]).layout.width")
     assert app.f() is None
