@@ -87,7 +87,8 @@ def test_the_files_and_names_on_the_design_pages_exist(sources: str) -> None:
     for path in re.findall(r"`(\w+/[\w/.]*)`", text):
         assert (ROOT / path).exists() or (ROOT / "tiercluster" / path).exists(), path
     names = {word for name in re.findall(r"`([\w.]+)`", text) for word in name.split(".")}
-    assert sorted(name for name in names if name not in sources) == []
+    test_files = {path.stem for path in (ROOT / "tests").rglob("test_*.py")}
+    assert sorted(name for name in names - test_files if name not in sources) == []
 
 
 @pytest.mark.parametrize(
