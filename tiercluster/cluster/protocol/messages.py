@@ -48,7 +48,7 @@ MAX_KEYS = 10_000  # per message
 # A node serves a request in one piece, so these keep its turns short. Clients split larger calls.
 MAX_REQUEST_KEYS = 1000
 MAX_READ_BYTES = 16 * 2**20  # of values in the answer to a GET; the others are LEFT_OUT
-MAX_INSPECTED_BYTES = 1024  # enough for a manifest with all its tags
+MAX_INSPECTED_BYTES = 1024  # enough for a tag's token and for an upload lease
 MAX_FOUND_PARTS = 256  # in one FindParts or DropValues
 MAX_OFFERED_ROWS = 256  # persistent entries in one message between nodes
 MAX_SCAN_PAGE = 2000  # with a replica's 1,000 keys, all of the greatest length, they fit a header
@@ -872,7 +872,7 @@ class Inspect(Fields):
     """A read by which a node finds out whether a large value is still referenced.
 
     It does not count as a hit. The answer is MISS only if the key is certainly absent, and LEFT_OUT
-    in case of doubt. Values above MAX_INSPECTED_BYTES are returned empty.
+    in case of doubt. Of a value above MAX_INSPECTED_BYTES, only the head is returned (`head_of`).
 
     Attributes:
         heads: Read no values, and only report in the flags which entries are persistent.

@@ -39,7 +39,7 @@ from tiercluster.node.common.cold_messages import MAX_TRANSFERS
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.failover.disk_activity import DiskActivity
 from tiercluster.node.settings import MiB
-from tiercluster.node.store.entries import entry_store
+from tiercluster.node.store.entries import entry_store, verbs
 from tiercluster.node.store.entries.entry_store import REPLICA_EXPIRY_GRACE_S
 from tiercluster.node.store.ledger.writer import SWEEP_DELAY_S
 from tiercluster.node.store.parts import collector, service
@@ -87,6 +87,31 @@ def test_all_copies_of_the_parts_leave_however_their_value_ends(three: Nodes, en
         three.wait(REPLICA_EXPIRY_GRACE_S + SWEEP_DELAY_S)
     assert three.held() == 2 * PARTS
     assert three.get("other") == value(2)
+
+
+LONG_TRACE = Metadata(trace=bytes(5000))  # as from a function that has read hundreds of files
+
+
+def test_parts_stay_as_long_as_their_result_however_long_its_trace(make: Make) -> None:
+    one = make(1, 1)
+    assert one.run(one.api.put("k", value(1), None, LONG_TRACE))
+    one.wait(3.5)
+    assert one.get("k") == value(1)
+
+    assert one.run(one.api.put("k", "small", None, LONG_TRACE))
+    one.wait(collector.READER_GRACE_S + SOON_S)
+    assert one.files() == 0
+
+
+def test_parts_stay_if_an_owner_of_the_previous_release_leaves_out_a_long_entry(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one = make(1, 1)
+    assert one.run(one.api.put("k", value(1), None, LONG_TRACE))
+    with monkeypatch.context() as previous_release:
+        previous_release.setattr(verbs, "head_of", lambda data, flags: b"")
+        one.wait(3.5)
+    assert one.get("k") == value(1)
 
 
 @pytest.mark.slow

@@ -434,7 +434,7 @@ class Verbs:
     ) -> Answer:
         """Report each key to the garbage collector as found, absent (MISS) or unknown (LEFT_OUT).
 
-        ``outcomes`` has the result of looking up each key. Only small values are included.
+        ``outcomes`` has the result of looking up each key. A long value is cut to its head.
         """
         count = len(keys)
         partial_answer = PartialAnswer(
@@ -449,8 +449,14 @@ class Verbs:
                 partial_answer.sizes[index] = MISS if is_surely_absent else LEFT_OUT
                 continue
 
-            includes_value = not metadata_only and len(outcome.value) <= MAX_INSPECTED_BYTES
-            partial_answer.fill(index, outcome if includes_value else outcome._replace(value=b""))
+            if metadata_only:
+                value = b""
+            elif len(outcome.value) > MAX_INSPECTED_BYTES:
+                # A manifest may be followed by a trace of any length, which is not needed.
+                value = head_of(outcome.value, outcome.flags)
+            else:
+                value = outcome.value
+            partial_answer.fill(index, outcome._replace(value=value))
 
             # The collector asks for a value only if a large value depends on that entry, as it does
             # on its manifest. Delay the eviction of such an entry.

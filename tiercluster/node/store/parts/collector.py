@@ -414,20 +414,23 @@ class Collector:
         entries: dict[bytes, Entry] = {}
         for (_, request), reply in zip(requests, replies, strict=True):
             if reply is not None and isinstance(reply.fields, Values):
-                entries |= _decode_entries(request.keys, reply.fields, reply.body)
+                entries |= _decode_entries(request, reply.fields, reply.body)
         return entries
 
 
-def _decode_entries(keys: Iterable[bytes], fields: Values, body: bytes) -> dict[bytes, Entry]:
+def _decode_entries(request: Inspect, fields: Values, body: bytes) -> dict[bytes, Entry]:
     """Split an owner's reply into entries by key, leaving out keys without a definite answer."""
     # A negative size is a code, such as MISS, and has no bytes in the body.
     values = values_of(body, [max(size, 0) for size in fields.sizes])
 
     entries: dict[bytes, Entry] = {}
-    for key, size, flags, value in zip(keys, fields.sizes, fields.flags, values, strict=False):
+    answers = zip(request.keys, fields.sizes, fields.flags, values, strict=False)
+    for key, size, flags, value in answers:
+        # An owner of release 0.2.0 sends nothing of a long envelope, which may hold a manifest.
+        lacks_head = flags == ENVELOPE and not value and not request.heads
         if size == MISS:
             entries[key] = None
-        elif size > MISS:
+        elif size > MISS and not lacks_head:
             entries[key] = InspectedEntry(flags, value)
     return entries
 
