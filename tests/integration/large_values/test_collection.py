@@ -28,5 +28,8 @@ def test_a_large_result_that_has_read_many_files_is_kept(tmp_path: Path) -> None
         files_of_result = set(cluster.data("n1").rglob("*.part"))
         cache.set("deleted", Random(0).randbytes(SIZE_BYTES))
         cache.delete("deleted")
-        wait_until(lambda: set(cluster.data("n1").rglob("*.part")) <= files_of_result)
+        wait_until(
+            lambda: set(cluster.data("n1").rglob("*.part")) <= files_of_result,
+            "the deleted files to go",
+        )
         assert combine.explain(names).reason == "hit"
