@@ -5,11 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 from random import Random
 
+import pytest
+
 from tests.harness.cluster import ClusterUnderTest, wait_until
 
 SIZE_BYTES = 9 * 2**20
 
 
+@pytest.mark.slow
 def test_a_large_result_that_has_read_many_files_is_kept(tmp_path: Path) -> None:
     inputs = [tmp_path / f"{Random(number).getrandbits(64):x}.txt" for number in range(200)]
     for path in inputs:
