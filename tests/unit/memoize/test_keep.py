@@ -371,6 +371,16 @@ def test_a_result_without_a_history_can_be_kept_once_it_has_hit(
 # --- what still wins ------------------------------------------------------------------------------
 
 
+def test_explain_names_the_tag_that_has_invalidated_a_kept_result(
+    project: Project, cache: Client
+) -> None:
+    at(project, 1, options="tags=['prices']").f(0)
+    app = at(project, 2, options="tags=['prices']")
+    keep(app.f)
+    cache.invalidate_tag("prices")
+    assert app.f.explain(0).reason == "invalidated"
+
+
 @pytest.fixture
 def kept_app(project: Project) -> Any:
     """The second revision, for which the results of the first are kept."""

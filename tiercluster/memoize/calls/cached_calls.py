@@ -917,9 +917,11 @@ class CachedCalls:
         # Each call may also have a result under the key that covers our random seed.
         for candidate in (own_call, *kept_calls):
             if candidate is not own_call:
-                hit = yield from self._explainer.explain(candidate)
-                if hit:
-                    return hit
+                of_kept = yield from self._explainer.explain(candidate)
+                if of_kept:
+                    return of_kept
+                if explanation.reason == "changed" and of_kept.reason in ("invalidated", "expired"):
+                    explanation = of_kept  # The change was kept, so it is not the cause.
             for call_with_seed in self._with_seeds(call, [candidate]):
                 hit = yield from self._explainer.explain(call_with_seed)
                 if hit:
