@@ -381,6 +381,15 @@ def test_explain_names_the_tag_that_has_invalidated_a_kept_result(
     assert app.f.explain(0).reason == "invalidated"
 
 
+def test_explain_says_that_a_kept_result_has_expired(project: Project, cache: Client) -> None:
+    app = at(project, 1, options="ttl=1000")
+    app.f(0)
+    assert cache.touch(app.f.key_for(0), 400)  # as if it were 600 s old
+    app = at(project, 2, options="ttl=500")
+    keep(app.f)
+    assert app.f.explain(0).reason == "expired"
+
+
 @pytest.fixture
 def kept_app(project: Project) -> Any:
     """The second revision, for which the results of the first are kept."""
