@@ -230,7 +230,7 @@ class _UnfinishedFile(NamedTuple):
         path = folders.files / copy.name
         try:
             with ExitStack() as undo:
-                marker = Marker(value_files.marker_path(folders, copy.id))
+                marker = value_files.begin_writing(folders, copy.id)
                 undo.callback(marker.remove)
 
                 # A killed writer may have left this file. It is never reused, since a reader that

@@ -187,7 +187,7 @@ class FileUpload:
             folders.require_free_space(part.size_bytes)
             if self._in_progress is None:
                 # The files have no entry yet. The marker keeps them from being deleted as orphans.
-                marker = Marker(value_files.marker_path(folders, part.id))
+                marker = value_files.begin_writing(folders, part.id)
                 self._in_progress = _FilesInProgress(folders, marker)
             value_files.write_part(folders, part, buffers, will_be_mapped=self._will_be_mapped)
         except OSError as error:

@@ -34,7 +34,7 @@ from tiercluster.values.pieces import Piece, view_of
 from tiercluster.values.sections import Buffer
 
 from .directory import CacheFolders
-from .markers import is_marker_held
+from .markers import Marker, is_marker_held
 from .rows import CorruptionError, add_checksum, verify_and_strip_checksum
 
 MARKER_SUFFIX: Final = "-writing"
@@ -205,6 +205,12 @@ def part_paths(folders: CacheFolders, manifest: Manifest) -> Iterator[Path]:
 def marker_path(folders: CacheFolders, value_id: bytes) -> Path:
     """Return the path of the marker which shows that a large value is still being written."""
     return folders.files / f"{value_id.hex()}{MARKER_SUFFIX}"
+
+
+def begin_writing(folders: CacheFolders, value_id: bytes) -> Marker:
+    """Create the marker of a large value, before the first of its files is written."""
+    folders.files.mkdir(exist_ok=True)  # The user may have removed it to free some space.
+    return Marker(marker_path(folders, value_id))
 
 
 def has_all_files(folders: CacheFolders, manifest: Manifest) -> bool:

@@ -153,6 +153,15 @@ def test_a_copy_is_not_an_input_of_an_outer_function(laptop: Laptop) -> None:
     assert (outer("a"), WORLD.runs) == (2 * SIZE_BYTES, 2)
 
 
+@pytest.mark.parametrize("level", range(3), ids=["files", "store", "all"])
+def test_copies_are_kept_right_after_a_folder_was_removed(laptop: Laptop, level: int) -> None:
+    function = laptop.function()
+    function("a")
+    shutil.rmtree(laptop.files[0].parents[level])
+    assert function("a") == function("a") == value_of(1)
+    assert (WORLD.runs, laptop.fetches) == (1, 1)
+
+
 def test_plain_values_get_no_copy(laptop: Laptop) -> None:
     client = laptop.client()
     client.set("k", value_of(1))

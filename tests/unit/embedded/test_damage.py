@@ -116,6 +116,15 @@ def test_no_damage_gives_a_wrong_value_or_an_error(
         shutil.rmtree(place)
 
 
+def test_a_large_value_is_stored_right_after_the_folder_of_files_was_removed(place: Path) -> None:
+    value = Random(0).randbytes(2 * 2**20)
+    with tiercluster.local(place, on_error="raise") as cache:
+        cache.set_many({"large": value, "small": 1})
+        shutil.rmtree(store_of(place) / "files")
+        assert cache.set("new", value)
+        assert cache.get_many(["large", "small", "new"]) == {"small": 1, "new": value}
+
+
 def flip_a_bit(place: Path, within: bytes) -> None:
     file = store_of(place) / "cache.db"
     file.write_bytes(file.read_bytes().replace(within, bytes([within[0] ^ 1]) + within[1:]))
