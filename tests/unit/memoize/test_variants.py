@@ -6,6 +6,8 @@ import os
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
+from functools import partial
+from math import inf
 from pathlib import Path
 from random import Random
 from threading import Semaphore
@@ -19,7 +21,7 @@ from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.projects import Project
 from tiercluster import Client, cached_refresh, export_archive, import_archive, local
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.memoize.calls import flights, variants
+from tiercluster.memoize.calls import batches, flights, history, variants
 from tiercluster.memoize.calls.batches import BatchedCalls, batch_caching
 from tiercluster.memoize.catalog import catalog, pruning
 from tiercluster.memoize.keys.trust import Trust
@@ -138,6 +140,10 @@ def test_a_result_of_another_secret_stays_and_is_not_warned_of_again(
 def test_the_variants_of_a_batch_are_searched_in_bulk(
     memory: Memory, project: Project, monkeypatch: Patch
 ) -> None:
+    # On a slow machine, a call would write more records and read the function's history again.
+    monkeypatch.setattr(batches, "monotonic", partial(getattr, memory, "now"))
+    monkeypatch.setattr(history, "RECHECK_S", inf)
+
     function = project.load(APP.replace("@cache.{}", "")).f
     count = variants.MAX_CALLS_PER_READ + 1
     calls = BatchedCalls(
