@@ -716,7 +716,7 @@ class Attempt:
         if self.has_progressed:
             waited += " since the connection last made progress"
 
-        if router is None:
+        if router is None or isinstance(self.operation, MapOp):
             return DeadlineExceeded(f"no member responded in time ({waited})")
         for subcall in self.subcalls:
             if subcall.fenced_by:

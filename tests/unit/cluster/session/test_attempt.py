@@ -25,7 +25,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.messages import Counter as Counted
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.attempt import POLL_S, Subcall
-from tiercluster.cluster.session.operations import NodeOp, kind_of, split
+from tiercluster.cluster.session.operations import MapOp, NodeOp, kind_of, split
 from tiercluster.errors import DeadlineExceeded, ProtocolError, Unavailable
 from tiercluster.operations.operations import DeleteOp, GetOp, StoreOp
 from tiercluster.values.limits import MAX_VALUE_BYTES
@@ -161,6 +161,12 @@ def test_the_deadline_ends_the_call_with_the_last_known_reason(
     world.now = 1.0
     assert world.step() == []
     assert isinstance(world.attempt.error, error)
+
+
+def test_a_late_map_blames_no_node_because_any_member_could_have_sent_it() -> None:
+    world = world_of(MapOp())
+    assert world.step(1.0) == []
+    assert str(world.attempt.error) == "no member responded in time (waited 1 s)"
 
 
 def test_the_reason_is_told_even_if_a_retry_is_under_way_at_the_deadline() -> None:
