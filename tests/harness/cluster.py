@@ -208,7 +208,15 @@ class ClusterUnderTest(Cluster):
         return tries[-1]
 
     def status(self, at: str | None = None) -> Any:
-        return self.cli("status", "--json", at=at).json
+        """Return the status, with or without a quorum. A busy machine may need several tries."""
+        tries: list[CliResult] = []
+
+        def is_answered() -> bool:
+            tries.append(self.cli("status", "--json", at=at))
+            return bool(tries[-1].out) or tries[-1].code != NOBODY
+
+        wait_until(is_answered, "a member sends its status")
+        return tries[-1].json
 
     def wait_until_stable(self) -> Any:
         """Return the status once nothing has been decided for CALM_S.

@@ -66,7 +66,7 @@ def test_a_deleted_key_is_a_miss_with_exit_code_one(cluster: ClusterUnderTest) -
 def test_locate_names_the_owner_that_the_client_computes(cluster: ClusterUnderTest) -> None:
     with cluster.client() as client:
         key = owned_by(client, "n2", 1)[0]
-    document = cluster.cli("locate", key, "--json").json
+    document = cluster.order("locate", key, "--json").json
     assert set(document) >= LOCATE
     assert document["owner"] == "n2"
     assert document["preference"][0] == "n2"
@@ -87,13 +87,13 @@ def test_a_tier_is_drained_explained_and_restored_through_any_member(
     assert restored.code == 0, restored.err
     assert cluster.states()["n2/cold"] == "UP"
 
-    events = cluster.cli("events", "--json", "--since", str(before)).lines
+    events = cluster.order("events", "--json", "--since", str(before)).lines
     assert all(set(e) >= EVENT for e in events)
     steps = [e["to"] for e in events if e["ref"] == "n2/cold" and e["version"] > before]
     assert steps == ["DRAINING", "DRAINED", "RECOVERING", "UP"]
     versions = [e["version"] for e in events]
     assert versions == sorted(versions)
-    why = cluster.cli("tier", "why", "n2/cold")
+    why = cluster.order("tier", "why", "n2/cold")
     assert why.code == 0
     assert "DRAINED" in why.out
 
