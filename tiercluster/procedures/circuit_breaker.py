@@ -29,7 +29,7 @@ from tiercluster.errors import (
     Unavailable,
     public_name,
 )
-from tiercluster.operations.interface import ClientClosed, Overloaded, Stalled
+from tiercluster.operations.interface import ClientClosed, NotKept, Overloaded, PartGone, Stalled
 from tiercluster.operations.operations import Operation, Patience
 from tiercluster.operations.steps import Procedure, intercepted
 from tiercluster.platforms.cgroups import read_memory_limit
@@ -131,9 +131,9 @@ class CircuitBreaker:
         except OUTAGE_ERRORS as error:
             # If the request was for one specific node, the caller may have others to ask.
             is_for_one_node = operation.node is not None
-            # An overloaded node refuses at once, so bypassing it would save no time.
-            is_overloaded = isinstance(error, Overloaded)
-            if has_enough_time and not is_for_one_node and not is_overloaded:
+            # These are prompt answers of a working store, so bypassing it would save no time.
+            is_answer = isinstance(error, Overloaded | NotKept | PartGone)
+            if has_enough_time and not is_for_one_node and not is_answer:
                 self.trip(error, sent_at)
             raise
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import sqlite3
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from random import Random
@@ -181,6 +183,47 @@ def test_a_damaged_result_is_computed_once_more(place: Path) -> None:
             assert list(map(cached, ["damaged", "intact"] * 2)) == ["DAMAGED", "INTACT"] * 2
         flip_a_bit(place, b"DAMAGED")
     assert calls == ["damaged", "intact", "damaged"]
+
+
+def flip_the_first_bit(file: Path) -> None:
+    content = file.read_bytes()
+    file.write_bytes(bytes([content[0] ^ 1]) + content[1:])
+
+
+@pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
+@pytest.mark.parametrize(
+    "spoil",
+    [Path.unlink, lambda file: shutil.rmtree(file.parent), flip_the_first_bit],
+    ids=["file removed", "folder removed", "file damaged"],
+)
+def test_a_large_result_that_lost_its_file_is_computed_once_more(
+    place: Path, spoil: Callable[[Path], None], is_async: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    calls = []
+
+    def noise(size: int) -> bytes:
+        calls.append(size)
+        return Random(0).randbytes(size)
+
+    async def async_noise(size: int) -> bytes:
+        return noise(size)
+
+    large = 2 * 2**20
+    # With on_error="raise", no circuit breaker could take the loss for an outage.
+    with tiercluster.local(place) as cache:
+        cached = cache.cached(key="noise:{size}")(async_noise if is_async else noise)
+
+        def call(size: int) -> bytes:
+            return asyncio.run(cached(size)) if is_async else cached(size)
+
+        call(large)
+        call(1)
+        (file,) = (store_of(place) / "files").iterdir()
+        spoil(file)
+        for size in [large, 1, 2] * 2:
+            assert call(size) == Random(0).randbytes(size)
+    assert calls == [large, 1, large, 2]
+    assert "cannot be used" not in caplog.text
 
 
 def test_a_damaged_log_brings_no_old_value_back(

@@ -110,6 +110,28 @@ def test_a_huge_cheap_result_evicts_nothing_costly(cache: Client) -> None:
         cache.set("huge", huge * 2)
 
 
+def test_a_result_that_is_not_worth_its_room_costs_no_other_hit(
+    place: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    calls = []
+
+    def noise(size: int) -> bytes:
+        calls.append(size)
+        return os.urandom(size)
+
+    huge = SIZE_BYTES * 3 // 4
+    # With on_error="raise", no circuit breaker could take the refusal for an outage.
+    with tiercluster.local(place, size=SIZE_BYTES) as cache:
+        cached = cache.cached(key="noise:{size}")(noise)
+        for number in range(20):
+            assert cache.set(f"costly {number}", os.urandom(200_000), cost=1000)
+        for size in [1, huge, 1, 2, 2]:
+            cached(size)
+    assert calls == [1, huge, 2]
+    assert transfers.NOT_WORTH_MESSAGE in caplog.text
+    assert "cannot be used" not in caplog.text
+
+
 def test_a_value_evicts_only_for_what_it_takes_on_disk(cache: Client) -> None:
     cache.set_many({f"{number}": os.urandom(2**20 + 1) for number in range(5)})
     assert cache.set("text", "word " * 2**20)
