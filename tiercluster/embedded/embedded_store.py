@@ -216,11 +216,12 @@ class EmbeddedStore(Store):
         """Return the keys of those large values that are missing at least one file."""
 
         def find_incomplete(database: Database) -> set[bytes]:
-            return {
-                key
-                for key, manifest in manifests.items()
-                if not value_files.has_all_files(database.folders, manifest)
-            }
+            incomplete_keys = set()
+            for key, manifest in manifests.items():
+                if not value_files.has_all_files(database.folders, manifest):
+                    entries.warn_if_file_is_lost(database, manifest.id)
+                    incomplete_keys.add(key)
+            return incomplete_keys
 
         return run_with_database(find_incomplete)
 

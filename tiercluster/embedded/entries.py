@@ -23,6 +23,9 @@ MAX_KEYS_PER_QUERY: Final = 128
 HIT_FLUSH_DELAY_S: Final = 2.0  # how long a process may keep hit counts in memory
 MAX_PENDING_HITS: Final = 10_000  # for how many entries it may do so
 
+# A damaged file is deleted, and is then found missing. With one reason, it is reported only once.
+LOST_FILE_REASON: Final = "its file is missing or damaged"
+
 # This is always true, but without it a search by key would not use the index (is_claim, key).
 USE_KEY_INDEX: Final = "is_claim IN (0, 1)"
 _UNEXPIRED_IN_RANGE: Final = "key >= ? AND key < ? AND ifnull(expires > ?, TRUE)"
@@ -153,6 +156,16 @@ def decode_body(database: Database, header: EntryHeader, body: object) -> bytes 
 def warn_of_unreadable_value(reason: str) -> None:
     """Log that a value cannot be read, once for each reason."""
     _log.warning("a value in the local cache is treated as a miss, because %s", reason)
+
+
+def warn_if_file_is_lost(database: Database, value_id: bytes) -> None:
+    """Log that a file of a large value cannot be used, unless the value has been removed.
+
+    A delete, an overwrite or an eviction commits first, and then deletes the value's files. So if
+    an entry still names the files after one was found missing, the cache has not deleted it.
+    """
+    if database.query("SELECT 1 FROM entries WHERE file_id = ?", (value_id,)):
+        warn_of_unreadable_value(LOST_FILE_REASON)
 
 
 def verify_next_batch(database: Database, after_key: bytes) -> dict[bytes, bool]:

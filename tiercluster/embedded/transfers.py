@@ -292,6 +292,7 @@ class FileDownload(Download):
         try:
             return PartReader(folders, part)
         except FileNotFoundError, DamagedFile:
+            engine.run(partial(entries.warn_if_file_is_lost, value_id=part.id), timeout_s)
             raise PartGone(GONE_MESSAGE) from None
         except OSError as error:
             raise engine.to_public_error(error) from error
@@ -305,7 +306,7 @@ class FileDownload(Download):
         try:
             content: Buffer = yield read
         except DamagedFile:
-            entries.warn_of_unreadable_value("its file is damaged, as after a power cut")
+            entries.warn_of_unreadable_value(entries.LOST_FILE_REASON)
             # Delete the files, so that the key is absent for all other calls, too.
             yield from run_with_database(
                 lambda database: value_files.remove(database.folders, self.manifest)

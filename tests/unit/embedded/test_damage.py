@@ -15,15 +15,21 @@ import pytest
 
 import tiercluster
 from tiercluster import Client
-from tiercluster.embedded import handlers
+from tiercluster.embedded import handlers, transfers
 from tiercluster.embedded.database import PAGE_BYTES
+from tiercluster.embedded.directory import CacheFolders
 from tiercluster.embedded.entries import warn_of_unreadable_value
+from tiercluster.embedded.value_files import PartReader
 from tiercluster.errors import Unavailable
+from tiercluster.operations.parts import Part
 
 from .places import store_of
 
 KEYS = [f"key {number:03}" for number in range(300)]
 MISS = "a value in the local cache is treated as a miss, because it does not match its checksum"
+LOST_FILE = (
+    "a value in the local cache is treated as a miss, because its file is missing or damaged"
+)
 Truth = dict[str, bytes]
 
 
@@ -199,6 +205,7 @@ def flip_the_first_bit(file: Path) -> None:
 def test_a_large_result_that_lost_its_file_is_computed_once_more(
     place: Path, spoil: Callable[[Path], None], is_async: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
+    warn_of_unreadable_value.cache_clear()
     calls = []
 
     def noise(size: int) -> bytes:
@@ -223,7 +230,56 @@ def test_a_large_result_that_lost_its_file_is_computed_once_more(
         for size in [large, 1, 2] * 2:
             assert call(size) == Random(0).randbytes(size)
     assert calls == [large, 1, large, 2]
-    assert "cannot be used" not in caplog.text
+    assert caplog.messages == [LOST_FILE]
+
+
+def is_absent_for_open(cache: Client) -> bool:
+    try:
+        cache.open("large").close()
+    except KeyError:
+        return True
+    return False
+
+
+@pytest.mark.parametrize(
+    "is_absent",
+    [
+        lambda cache: cache.get("large") is None,
+        lambda cache: cache.get_many(["large"]) == {},
+        lambda cache: "large" not in cache,
+        is_absent_for_open,
+    ],
+    ids=["get", "get_many", "in", "open"],
+)
+def test_each_kind_of_read_reports_a_lost_file_once(
+    cache: Client,
+    place: Path,
+    is_absent: Callable[[Client], bool],
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    warn_of_unreadable_value.cache_clear()
+    assert cache.set("large", Random(0).randbytes(2 * 2**20))
+    (file,) = (store_of(place) / "files").iterdir()
+    file.unlink()
+    assert is_absent(cache)
+    assert is_absent(cache)
+    assert caplog.messages == [LOST_FILE]
+
+
+@pytest.mark.parametrize("new_value", [None, b"new"], ids=["deleted", "overwritten"])
+def test_a_file_that_goes_with_its_value_during_a_read_is_no_loss(
+    cache: Client, new_value: bytes | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    warn_of_unreadable_value.cache_clear()
+    assert cache.set("large", Random(0).randbytes(2 * 2**20))
+
+    def open_too_late(folders: CacheFolders, part: Part) -> PartReader:
+        assert cache.delete("large") if new_value is None else cache.set("large", new_value)
+        return PartReader(folders, part)
+
+    with patch.object(transfers, "PartReader", open_too_late):
+        assert cache.get("large") == new_value
+    assert caplog.messages == []
 
 
 def test_a_damaged_log_brings_no_old_value_back(
