@@ -93,11 +93,13 @@ def compute_capacity(database: Database, uploaded_bytes: int = 0) -> int:
     size_at_last_check = used_bytes - unchecked_bytes
     allowed_by_disk = max(available_bytes - headroom_bytes, size_at_last_check, MIN_CACHE_BYTES)
 
-    # The size limit also has to cover the write-ahead log and the reserve file.
-    overhead_bytes = LOG_OVERHEAD_FACTOR * database.log_limit_bytes + BASE_RESERVE_BYTES
-    allowed_by_limit = database.folders.cap_to_memory_limit(state.limit_bytes) - overhead_bytes
+    limit_bytes = database.folders.cap_to_memory_limit(state.limit_bytes)
+    return min(allowed_by_disk, limit_bytes - overhead_bytes(database))
 
-    return min(allowed_by_disk, allowed_by_limit)
+
+def overhead_bytes(database: Database) -> int:
+    """Return how much of the size limit is set aside for the write-ahead log and reserve file."""
+    return LOG_OVERHEAD_FACTOR * database.log_limit_bytes + BASE_RESERVE_BYTES
 
 
 def compute_target_on_full_disk(database: Database, write_bytes: int) -> int:

@@ -211,7 +211,9 @@ def _check_size_limit(database: Database, size_bytes: int) -> None:
     """Raise ValueTooLarge if a value would take too large a share of the cache."""
     configured_limit = database.state.limit_bytes
     effective_limit = database.folders.cap_to_memory_limit(configured_limit)
-    max_value_bytes = MAX_VALUE_SHARE * effective_limit
+    # In the smallest caches, the overhead leaves less than the usual share.
+    room_bytes = effective_limit - eviction.overhead_bytes(database)
+    max_value_bytes = min(MAX_VALUE_SHARE * effective_limit, room_bytes)
     if size_bytes <= max_value_bytes:
         return
 

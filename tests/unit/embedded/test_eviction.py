@@ -132,6 +132,18 @@ def test_a_result_that_is_not_worth_its_room_costs_no_other_hit(
     assert "cannot be used" not in caplog.text
 
 
+@pytest.mark.parametrize("share", [0.79, 0.81, 1.5])
+def test_the_smallest_cache_names_its_size_when_it_refuses_a_value(
+    place: Path, share: float
+) -> None:
+    size_bytes = eviction.MIN_CACHE_BYTES
+    with tiercluster.local(place, size=size_bytes) as cache:
+        assert cache.set("fits", os.urandom(int(0.75 * size_bytes)))
+        with pytest.raises(ValueTooLarge, match="larger size="):
+            cache.set("huge", os.urandom(int(share * size_bytes)))
+        assert "fits" in cache
+
+
 def test_a_value_evicts_only_for_what_it_takes_on_disk(cache: Client) -> None:
     cache.set_many({f"{number}": os.urandom(2**20 + 1) for number in range(5)})
     assert cache.set("text", "word " * 2**20)
