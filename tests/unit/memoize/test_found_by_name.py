@@ -88,7 +88,7 @@ def libraries(tmp_path: Path) -> Iterator[None]:
     installed.mkdir()
     (installed / "finder.py").write_text(FINDER)
     (installed / "ray.py").write_text("def submit(job): return 1")
-    sys.path.append(str(installed))
+    sys.path.insert(0, str(installed))  # The real Ray may be installed too.
     yield
     sys.path.remove(str(installed))
     sys.modules.pop("finder", None)
