@@ -35,6 +35,9 @@ from .markers import Marker
 from .value_files import PartReader
 
 MAX_VALUE_SHARE: Final = 0.8  # the largest share of the cache that one value may take
+# The pages that the database needs even for a single value. If that value left no room for them,
+# an eviction would remove all other entries, and then the value itself.
+MIN_DATABASE_BYTES: Final = 2**16
 MAX_OPEN_PARTS: Final = 16  # how many files a reader opens ahead of its position
 MAX_READ_BYTES: Final = 2**30  # that one system call is sure to read
 
@@ -156,7 +159,7 @@ class FileUpload:
         """
         capacity_bytes = eviction.compute_capacity(database, uploaded_bytes=self._uploaded_bytes)
         _check_size_limit(database, size_bytes)
-        if size_bytes > capacity_bytes:
+        if size_bytes + MIN_DATABASE_BYTES > capacity_bytes:
             raise NotKept(NO_SPACE_MESSAGE)
 
         # Replacing an old value under the same key frees that value's space.
@@ -212,7 +215,7 @@ def _check_size_limit(database: Database, size_bytes: int) -> None:
     configured_limit = database.state.limit_bytes
     effective_limit = database.folders.cap_to_memory_limit(configured_limit)
     # In the smallest caches, the overhead leaves less than the usual share.
-    room_bytes = effective_limit - eviction.overhead_bytes(database)
+    room_bytes = effective_limit - eviction.overhead_bytes(database) - MIN_DATABASE_BYTES
     max_value_bytes = min(MAX_VALUE_SHARE * effective_limit, room_bytes)
     if size_bytes <= max_value_bytes:
         return

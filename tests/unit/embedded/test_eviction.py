@@ -144,6 +144,34 @@ def test_the_smallest_cache_names_its_size_when_it_refuses_a_value(
         assert "fits" in cache
 
 
+@pytest.mark.parametrize("size_bytes", [4 * 2**20, 4608 * 2**10, 5 * 2**20, SIZE_BYTES])
+def test_the_largest_value_that_a_cache_accepts_is_kept(place: Path, size_bytes: int) -> None:
+    small = {f"small {number}": bytes(100) for number in range(20)}
+    value = os.urandom(int(transfers.MAX_VALUE_SHARE * size_bytes))
+    with tiercluster.local(place, size=size_bytes, on_error="raise") as cache:
+        cache.set_many(small)
+        while True:
+            try:
+                assert cache.set("largest", value)
+                break
+            except ValueTooLarge:
+                value = value[:-4096]
+        assert cache.get_many(["largest", *small]) == {"largest": value, **small}
+
+
+def test_the_largest_value_that_the_disk_has_room_for_is_kept(
+    cache: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    capacity_bytes = eviction.MIN_CACHE_BYTES
+    monkeypatch.setattr(eviction, "compute_capacity", lambda *_, **__: capacity_bytes)
+    assert cache.set("small", 1)
+    value = os.urandom(capacity_bytes)
+    while value and not cache.set("largest", value):
+        value = value[:-4096]
+    assert len(value) > 0.95 * capacity_bytes
+    assert cache.get_many(["largest", "small"]) == {"largest": value, "small": 1}
+
+
 def test_a_value_evicts_only_for_what_it_takes_on_disk(cache: Client) -> None:
     cache.set_many({f"{number}": os.urandom(2**20 + 1) for number in range(5)})
     assert cache.set("text", "word " * 2**20)
