@@ -47,7 +47,7 @@ def pytest_collection_finish() -> None:
     for module in (
         *("procedures.files", "procedures.scans", "client.files", "embedded.transfers"),
         *("cluster.scans", "cluster.large.storing", "cluster.protocol.node_status"),
-        *("memoize.calls.batches", "memoize.calls.changes", "memoize.calls.computing"),
+        *("memoize.calls.batches", "memoize.calls.announcements", "memoize.calls.computing"),
     ):
         import_module(f"tiercluster.{module}")
 

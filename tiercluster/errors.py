@@ -65,7 +65,7 @@ class NoQuorum(Unavailable):
 
 
 class NotCached(TierclusterError):
-    """A result would have to be computed, which ``TIERCLUSTER_CACHED=only`` forbids.
+    """A result would have to be computed, which ``TIERCLUSTER_CACHED=only`` or ``guard`` forbids.
 
     The message gives the reason for the miss. This is raised even with ``on_error="miss"``.
     """

@@ -52,6 +52,7 @@ command. For commands that list `--local`, see
 | 4 | The key, node or tier was not found |
 | 5 | `--wait` timed out; the current state is reported |
 | 6 | The command was refused as unsafe |
+| 7 | `outdated` has found no results, or cannot judge some |
 
 `check` is the exception. It uses the Nagios codes: 0 OK, 1 WARNING, 2 CRITICAL, 3 UNKNOWN.
 

@@ -26,6 +26,7 @@ class Code(IntEnum):
     NOT_FOUND = 4
     TIMED_OUT = 5  # of --wait
     REFUSED = 6
+    CANNOT_JUDGE = 7  # of `outdated`
 
 
 START_OR_NAME = "start a node, or specify a member with --cluster HOST:PORT"

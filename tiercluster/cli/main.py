@@ -70,7 +70,7 @@ SECTIONS = {
         ("status", "admin.status:status", "Show the state of the cluster, its nodes and tiers."),
     ),
     "Application Developer Commands": (
-        ("outdated", "admin.keep:outdated", "Show which results a change would compute again."),
+        ("outdated", "admin.outdated:outdated", "Show which results a change would compute again."),
         ("keep", "admin.keep:keep", "Keep results across a change that cannot affect them."),
         ("get", "data:get", "Print the value of a key."),
         ("set", "data:set_", "Store a value."),

@@ -42,6 +42,13 @@ class OpenFile:
         return system.pread(self.descriptor, count, start)
 
 
+def state_directory() -> Path:
+    """Return the user's folder for private files. It avoids ``~/.config``, which people publish."""
+    state = os.environ.get("XDG_STATE_HOME", "")
+    parent = state if os.path.isabs(state) else os.path.expanduser("~/.local/state")
+    return Path(parent, "tiercluster")
+
+
 def sync_directory(directory: str | os.PathLike[str]) -> None:
     """Sync a directory, so that creations, renames and deletions in it survive a power failure."""
     if not SYNCS_FOLDERS:

@@ -19,6 +19,7 @@ runs without the cache.
 Each folder imports only those below it, and lists its modules in its own docstring.
 
     calls/     what a call does; start at `cached_calls`
+    keeping/   what has changed since results were stored, for `outdated` and `keep`
     pickles/   results that need pickle
     keys/      the key of a call
     reach/     the code and variables that a function can get to

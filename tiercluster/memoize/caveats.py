@@ -77,14 +77,18 @@ class Caveats:
             self._pending = []
         self.warn(*pending)
 
-    def warn(self, *caveats: Caveat) -> None:
-        """Log these caveats now. Those that differ only in their subjects share one warning."""
+    def warn(self, *caveats: Caveat, details: Sequence[str] = ()) -> None:
+        """Log these caveats now. Those that differ only in their subjects share one warning.
+
+        The ``details`` follow on lines of their own.
+        """
         groups: dict[tuple[str, str], list[Caveat]] = {}
         for caveat in caveats:
             groups.setdefault((caveat.what, caveat.remedy), []).append(caveat)
 
         for group in groups.values():
-            _log.warning("%s %s", self.function, _format_warning(group))
+            lines = [_format_warning(group), *map(escape_unprintable, details)]
+            _log.warning("%s %s", self.function, "\n".join(lines))
 
 
 def _format_warning(group: Sequence[Caveat]) -> str:

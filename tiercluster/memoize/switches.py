@@ -17,6 +17,7 @@ OFF: Final = "off"
 REFRESH: Final = "refresh"
 ONLY: Final = "only"  # a call that would run its function raises
 STRICT: Final = "strict"  # like `ON`, but a call that has no key, or meets a bug, raises
+GUARD: Final = "guard"  # like `ON`, but the warning of a costly recomputation is an error
 
 _block_mode: ContextVar[str | None] = ContextVar("tiercluster_cached", default=None)
 
@@ -32,12 +33,13 @@ def mode() -> str:
     setting = read_variable(os.environ, VARIABLE).lower() or ON
     if setting == ONLY:
         return ONLY
-    if setting not in (ON, OFF, REFRESH, STRICT):
+    if setting not in (ON, OFF, REFRESH, STRICT, GUARD):
         raise ValueError(
-            f"{VARIABLE} must be 'only', 'on', 'off', 'refresh' or 'strict', not {setting!r}"
+            f"{VARIABLE} must be 'only', 'on', 'off', 'refresh', 'strict' or 'guard', "
+            f"not {setting!r}"
         )
 
-    if setting == STRICT:  # it caches like `ON`, and only changes which errors are raised
+    if setting in (STRICT, GUARD):  # these cache like `ON`, and only change which errors are raised
         setting = ON
     return _block_mode.get() or setting
 
@@ -65,6 +67,10 @@ def not_cached_error(subject: str, why: str) -> NotCached:
 
 def is_strict() -> bool:
     return read_variable(os.environ, VARIABLE).lower() == STRICT
+
+
+def is_guarded() -> bool:
+    return read_variable(os.environ, VARIABLE).lower() == GUARD
 
 
 def cached_off() -> AbstractContextManager[None]:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tiercluster.common.credentials import HMAC_KEY_FILE
+from tiercluster.common.files import state_directory
 from tiercluster.common.setting_text import read_secret_file
 from tiercluster.errors import SerializationError
 from tiercluster.operations.local_directory import LocalDirectory, default_parent
@@ -74,10 +75,7 @@ def existing_keys(directory: LocalDirectory | None) -> tuple[bytes, ...]:
 
 
 def secret_path() -> Path:
-    """Return the secret's path. It avoids ``~/.config``, which people often publish."""
-    state = os.environ.get("XDG_STATE_HOME", "")
-    parent = state if os.path.isabs(state) else os.path.expanduser("~/.local/state")
-    return Path(parent, "tiercluster", HMAC_KEY_FILE)
+    return state_directory() / HMAC_KEY_FILE
 
 
 def _check_outside_caches(path: Path, directory: LocalDirectory) -> None:

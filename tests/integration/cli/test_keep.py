@@ -5,83 +5,16 @@ from __future__ import annotations
 import json
 import re
 import shlex
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from tests import ROOT
 from tests.harness.pages import BLOCK
-from tests.harness.process import WAIT_TIMEOUT_S, environment
 from tests.harness.projects import fill
 from tests.harness.served_cluster import ServedCluster
 
-STEPS = """
-    import logging
-    import tiercluster
-
-    cache = tiercluster.connect($options)
-    log = logging.getLogger(__name__)
-
-    class Cleaner:
-        @cache.cached
-        def clean(self, text):
-            log.info("$message")
-            print("computing clean")
-            return text.strip()
-
-    @cache.batched
-    def lengths(texts):
-        log.info("$message")
-        print("computing lengths")
-        return [len(text) for text in texts]
-
-    def main():
-        Cleaner().clean(" tea ")
-        lengths(["tea", "coffee"])
-
-    $ending
-"""
-GUARDED = 'if __name__ == "__main__":\n    main()'
-
-
-class Shop:
-    def __init__(self, root: Path) -> None:
-        self.path = root / "shop"
-        self.path.mkdir()
-        self.env = environment(HOME=str(root), XDG_CACHE_HOME=str(root / "cache"))
-
-    def write(self, name: str, message: str, options: str = "", ending: str = GUARDED) -> None:
-        (self.path / name).parent.mkdir(exist_ok=True)
-        if "/" in name:
-            (self.path / name).with_name("__init__.py").touch()
-        (self.path / name).write_text(fill(STEPS, message=message, options=options, ending=ending))
-
-    def python(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            [sys.executable, "-B", *arguments],
-            cwd=self.path,
-            env=self.env,
-            capture_output=True,
-            text=True,
-            timeout=4 * WAIT_TIMEOUT_S,
-            check=False,
-        )
-
-    def cli(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        return self.python("-m", "tiercluster", *arguments)
-
-    def computed(self, *arguments: str) -> list[str]:
-        done = self.python(*arguments)
-        assert done.returncode == 0, done.stderr
-        return re.findall(r"computing (\w+)", done.stdout)
-
-    def paste(self, text: str) -> str:
-        """Run the first `keep` command in a text, and return its output."""
-        done = self.cli(*shlex.split(re.findall(r"tiercluster (keep .*)", text)[0]))
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+from .shop import STEPS, Shop
 
 
 @pytest.fixture
@@ -111,7 +44,7 @@ def test_one_pasted_command_keeps_a_whole_commit(
     shop.write(file, "new")
     preview = shop.cli("outdated", target)
     assert preview.returncode == 1, preview.stderr
-    assert "computing" not in preview.stdout + preview.stderr
+    assert not re.search("(?m)^computing", preview.stdout + preview.stderr)
     assert "That sets aside 2 results" in preview.stdout
 
     shop.paste(preview.stdout)
@@ -132,7 +65,7 @@ def test_a_change_is_shown_kept_and_undone_on_a_cluster(shop: Shop, served: Serv
         ("steps.Cleaner.clean", 1),
         ("steps.lengths", 2),
     ]
-    assert document["outdated"][1]["code"] == ["function steps.lengths"]
+    assert list(document["outdated"][1]["diffs"]) == ["lengths in steps.py"]
 
     confirmation = shop.paste(document["keep_command"])
     shop.paste(document["keep_command"])  # which does no harm
@@ -144,12 +77,14 @@ def test_a_change_is_shown_kept_and_undone_on_a_cluster(shop: Shop, served: Serv
 
 
 @pytest.mark.slow
-def test_a_function_that_has_been_renamed_is_mentioned(shop: Shop) -> None:
+def test_a_function_that_was_renamed_is_kept_outside_git_too(shop: Shop) -> None:
     shop.write("steps.py", "old")
     shop.computed("-m", "steps")
-    module = shop.path / "steps.py"
-    module.write_text(module.read_text().replace("lengths", "sizes"))
-    assert "Cannot judge steps.lengths: it has been used" in shop.cli("outdated", "steps").stdout
+    shop.edit("steps.py", "lengths", "sizes")
+    preview = shop.cli("outdated", "steps").stdout
+    assert "was: steps.lengths" in preview
+    shop.paste(preview)
+    assert shop.computed("-m", "steps") == []
 
 
 @pytest.mark.slow
@@ -173,7 +108,7 @@ def test_a_script_without_a_guard_is_judged_up_to_its_first_miss(shop: Shop) -> 
 
     preview = shop.cli("outdated", "steps")
     assert "Cannot judge steps.py: importing it calls a cached function" in preview.stdout
-    assert "computing" not in preview.stdout + preview.stderr
+    assert not re.search("(?m)^computing", preview.stdout + preview.stderr)
     shop.paste(preview.stdout)
     assert shop.computed("steps.py") == []
 
@@ -185,7 +120,8 @@ def test_code_without_a_file_is_kept_by_the_command_from_explain(shop: Shop) -> 
 
     shop.computed(*cell("old", "main()"))
     command = shop.python(*cell("new", "print(lengths.explain(['tea']).keep_command)")).stdout
-    assert "changed: function __main__.lengths" in shop.paste(command)
+    assert '+    log.info("new")' in command
+    assert "Kept." in shop.paste(command)
     assert shop.computed(*cell("new", "main()")) == ["clean"]
 
 
@@ -209,15 +145,50 @@ def test_a_mistake_is_named(shop: Shop, arguments: str, code: int, text: str) ->
 @pytest.mark.slow
 def test_the_guide_prints_what_it_says(shop: Shop) -> None:
     def without_figures(text: str) -> str:
-        return re.sub(r":[0-9a-f]{10}|took .*\.", "", text).strip()
+        return re.sub(r":?[0-9a-f]{10,12}|took .*\.|cache /.*", "", text).strip()
 
     blocks = [block for _, block in BLOCK.findall((ROOT / "docs/functions/keeping.md").read_text())]
     module, command, preview, confirmation, *_ = blocks
     job = ["-c", "import corpus; corpus.embed([str(n) for n in range(1200)])"]
     (shop.path / "corpus.py").write_text(module)
+    shop.commit("Embed the corpus")
     shop.computed(*job)
 
     (shop.path / "corpus.py").write_text(module.replace("embedding", "encoding"))
     printed = shop.cli(*command.split()[1:]).stdout
     assert without_figures(printed) == without_figures(preview)
     assert without_figures(shop.paste(printed)) == without_figures(confirmation)
+
+
+FAKE_SDK = """
+    import os
+    from types import SimpleNamespace as Object
+
+    def OpenAI():
+        def create(messages, **settings):
+            print("computing answer", os.environ["OPENAI_API_KEY"])
+            response = {"choices": [{"message": {"content": messages[0]["content"]}}]}
+            return Object(model_dump=lambda mode: response)
+
+        return Object(chat=Object(completions=Object(create=create)))
+"""
+
+
+@pytest.mark.slow
+def test_the_recipe_for_paid_requests_survives_edits_and_keys(shop: Shop) -> None:
+    page = (ROOT / "docs/integrations/language-models.md").read_text()
+    (recipe,) = [block for _, block in BLOCK.findall(page) if "key=key_of" in block]
+    (shop.path / "openai.py").write_text(fill(FAKE_SDK))
+    (shop.path / "job.py").write_text(recipe)
+    shop.env["OPENAI_API_KEY"] = "sk-" + "a1b2" * 10
+    assert shop.computed("job.py") == ["answer", "answer"]
+
+    edited = recipe.replace("complete(", "ask(").replace(
+        "    messages =", "    print()\n    messages ="
+    )
+    (shop.path / "moved.py").write_text(edited)
+    shop.env["OPENAI_API_KEY"] = "sk-" + "c3d4" * 10
+    assert shop.computed("moved.py") == []
+
+    shop.edit("moved.py", "Name a city", "Name a town")
+    assert shop.computed("moved.py") == ["answer", "answer"]

@@ -12,6 +12,7 @@ from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.projects import Project
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client, local
+from tiercluster.memoize.keeping import last_runs
 
 # These files test what is stored. The others test keys, which are the same for both stores.
 # A test that names the fixture `served` runs only on the cluster.
@@ -62,3 +63,10 @@ def cache(request: pytest.FixtureRequest) -> Client:
 def project(cache: Client, tmp_path: Path) -> Iterator[Project]:
     with Project(tmp_path, cache) as made:
         yield made
+
+
+@pytest.fixture
+def one_checkout(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Take all folders that a project is loaded from for one checkout, with its own last runs."""
+    monkeypatch.setattr(last_runs, "identify_checkout", lambda checkout: bytes(tmp_path))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))

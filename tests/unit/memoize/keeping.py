@@ -2,43 +2,56 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 from tests.harness.process import WAIT_TIMEOUT_S
+from tests.harness.projects import Project
 from tiercluster import Client
 from tiercluster.client.setup import hit_reporter_of, runner_of
-from tiercluster.memoize.calls.outdated import Outdated
 from tiercluster.memoize.catalog import kept
+from tiercluster.memoize.keeping.bases import Bases
+from tiercluster.memoize.keeping.review import Report, Review, Verdict
 
 
 def run(function: Any, procedure: Any) -> Any:
     return function._runner.run(procedure)  # noqa: SLF001 - as the commands do
 
 
-def verdicts(function: Any) -> list[Any]:
-    calls = function._runner.calls  # noqa: SLF001 - as the commands do
-    return list(run(function, calls.find_outdated(counts=True)))
+def review_calls(calls: Any, since: str | None = None) -> Any:
+    (subject,) = yield from calls.find_subjects()
+    return (yield from Review(subject, Bases(since)).run())
 
 
-def outdated(function: Any) -> list[Outdated]:
-    return [verdict for verdict in verdicts(function) if isinstance(verdict, Outdated)]
+def review(function: Any, since: str | None = None) -> Report:
+    return run(function, review_calls(function._runner.calls, since))  # noqa: SLF001
 
 
-def keep(*functions: Any) -> list[Outdated]:
-    """Keep the latest change of each function, as the printed command would."""
+def outdated(function: Any) -> list[Verdict]:
+    return review(function).verdicts
+
+
+def keep(*functions: Any, since: str | None = None) -> list[Verdict]:
+    """Keep the changes for which `outdated` would print a command."""
     accepted = []
     for function in functions:
-        latest = [verdict for verdict in outdated(function) if verdict.is_latest]
-        for verdict in latest:
-            run(function, kept.keep(verdict.catalog, verdict.change))
-        accepted += latest
+        for verdict in review(function, since).verdicts:
+            if verdict.keepable_change:
+                run(function, kept.keep(verdict.subject.catalog, verdict.keepable_change))
+                accepted.append(verdict)
     return accepted
 
 
-def undo(function: Any, verdict: Outdated) -> None:
-    run(function, kept.undo(verdict.catalog, verdict.change.id))
+def undo(function: Any, verdict: Verdict) -> None:
+    run(function, kept.undo(verdict.subject.catalog, verdict.change.id))
 
 
 def end_process(cache: Client) -> None:
     """Report the hits so far, as a process does at its exit."""
     runner_of(cache)(hit_reporter_of(cache).flush(WAIT_TIMEOUT_S))
+
+
+def start_process(project: Project, *files: Any, **blanks: Any) -> Any:
+    """Load new code. A late report of earlier hits would make their revision seem the latest."""
+    end_process(sys.modules["caches"].cache)
+    return project.load(*files, **blanks)

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import logging
-import sys
-import time
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -17,18 +15,19 @@ from tests.harness.seeds import seeds
 from tiercluster import Client, cached_refresh, export_archive, import_archive, local
 from tiercluster.client.setup import runner_of
 from tiercluster.errors import Refused, UnknownRef
-from tiercluster.memoize.calls import changes, history
+from tiercluster.memoize.calls import announcements, history
 from tiercluster.memoize.calls.batches import BatchedCalls
 from tiercluster.memoize.calls.cached_calls import Batching, CachedCalls, Caching
-from tiercluster.memoize.calls.outdated import Unjudged
 from tiercluster.memoize.catalog import kept
 from tiercluster.memoize.catalog.entry_keys import HISTORY, KEPT_CHANGES
+from tiercluster.memoize.keeping import wording
 from tiercluster.operations.operations import DeleteOp, Operation
 
-from .keeping import end_process, keep, outdated, undo, verdicts
+from .keeping import end_process, keep, outdated, review, review_calls, start_process, undo
 
 Log = pytest.LogCaptureFixture
 Patch = pytest.MonkeyPatch
+pytestmark = pytest.mark.usefixtures("one_checkout")
 
 # Each result says which revision has computed it.
 APP = """
@@ -85,12 +84,6 @@ WITH_LIBRARY = """
         data = Path(__file__).with_name("data.txt").read_text()
         return [(x, $revision, scoring.score(), data) for x in xs]
 """
-
-
-def start_process(project: Project, *files: Any, **blanks: Any) -> Any:
-    """Load new code. A late report of earlier hits would make their revision seem the latest."""
-    end_process(sys.modules["caches"].cache)
-    return project.load(*files, **blanks)
 
 
 def at(project: Project, revision: int, options: str = "") -> Any:
@@ -213,6 +206,7 @@ def test_an_argument_that_equals_a_new_default_stays_tracked(project: Project) -
     assert app.f(mode="b") == "b"
 
 
+SET_AT_RUN_TIME = "the program sets app.CONFIG when it runs, which an import does not show"
 SETTINGS = """
     from caches import cache
     from config import $name
@@ -243,7 +237,8 @@ def test_a_value_that_is_set_at_run_time_is_no_part_of_a_change(
         return eval(name, vars(app))  # noqa: S307
 
     assert [load(1, rate=rate)() for rate in (10, 20)] == [(10, 1), (20, 1)]
-    assert [type(verdict) for verdict in verdicts(load(1))] == [Unjudged]
+    report = review(load(1))
+    assert (report.verdicts, list(report.doubts)) == ([], [SET_AT_RUN_TIME])
     assert load(1).explain().keep_command is None
 
     assert len(keep(load(2))) == 2
@@ -264,8 +259,9 @@ def test_an_edit_of_a_constant_in_another_module_can_be_kept(project: Project) -
 
 
 def defined_in_notebook(body: str) -> Any:
-    namespace = {"__name__": "__main__"}
-    exec(f"def f(x): return {body}", namespace)  # noqa: S102
+    cell = f"def f(x): return {body}"
+    namespace = {"__name__": "__main__", "_ih": [cell]}
+    exec(cell, namespace)  # noqa: S102
     return namespace["f"]
 
 
@@ -276,8 +272,8 @@ def test_calls_that_miss_together_all_find_their_kept_results() -> None:
     memory = Memory()
     for x in range(2):
         memory.run(calls_at(memory, 1).call((x,), {}))
-    (verdict,) = memory.run(calls_at(memory, 2).find_outdated(counts=False))
-    memory.run(kept.keep(verdict.catalog, verdict.change))
+    (verdict,) = memory.run(review_calls(calls_at(memory, 2))).verdicts
+    memory.run(kept.keep(verdict.subject.catalog, verdict.change))
 
     calls = calls_at(memory, 2)
     slower = Going(memory, calls.call((0,), {}))
@@ -300,7 +296,7 @@ def test_a_pickle_of_an_upgraded_library_cannot_be_kept(project: Project, tmp_pa
     with local(tmp_path / "cache") as cache:
         load(1, cache)()
         (verdict,) = outdated(load(2, cache))
-    assert "hold objects of scoring" in str(changes.why_not_keepable(verdict.change))
+    assert "hold objects of scoring" in verdict.refusals[0]
 
 
 def test_every_change_in_a_chain_is_named(project: Project, cache: Client) -> None:
@@ -320,7 +316,7 @@ def test_new_results_belong_to_the_new_code_and_come_first(project: Project) -> 
     at(project, 1).f(2)
     app = at(project, 2)
     assert app.f(2) == (2, 2)
-    keep(app.f)
+    keep(app.f, since="last-run")
 
     app = at(project, 2)
     assert [app.f(1), app.f(2), app.f(3)] == [(1, 1), (2, 2), (3, 2)]
@@ -330,7 +326,7 @@ def test_new_results_belong_to_the_new_code_and_come_first(project: Project) -> 
 def test_an_upgrade_is_kept_only_for_those_versions_and_files(project: Project) -> None:
     with_library(project, 1, library=1).f(0)
     (verdict,) = keep(with_library(project, 1, library=2).f)
-    assert changes.describe_change(verdict.change) == ["library scoring (from 1 to 2)"]
+    assert wording.describe_upgrades(verdict) == ["library scoring (from 1 to 2)"]
 
     app = with_library(project, 1, library=2)
     assert f"kept across the change app.f:{verdict.change.id}" in app.f.explain(0).detail
@@ -351,7 +347,7 @@ def test_results_cannot_be_kept_across_new_tags(project: Project) -> None:
     app = at(project, 1, options="tags=['prices']")
     for function in (app.f, app.caller):
         (verdict,) = outdated(function)
-        assert "lack the new tags" in str(changes.why_not_keepable(verdict.change))
+        assert "lack the new tags" in verdict.refusals[0]
 
 
 def test_a_result_without_a_history_can_be_kept_once_it_has_hit(
@@ -360,7 +356,8 @@ def test_a_result_without_a_history_can_be_kept_once_it_has_hit(
     app = at(project, 1)
     app.f(0)
     delete_entry(cache, app.f, HISTORY)
-    assert [type(verdict) for verdict in verdicts(at(project, 2).f)] == [Unjudged]
+    (doubt,) = review(at(project, 2).f).doubts
+    assert "not on record" in doubt
 
     at(project, 1).f(0)
     end_process(cache)
@@ -384,9 +381,10 @@ def test_explain_names_the_tag_that_has_invalidated_a_kept_result(
 def test_explain_says_that_a_kept_result_has_expired(project: Project, cache: Client) -> None:
     app = at(project, 1, options="ttl=1000")
     app.f(0)
-    assert cache.touch(app.f.key_for(0), 400)  # as if it were 600 s old
+    old_key = app.f.key_for(0)
     app = at(project, 2, options="ttl=500")
     keep(app.f)
+    assert cache.touch(old_key, 400)  # as if it were 600 s old
     assert app.f.explain(0).reason == "expired"
 
 
@@ -421,8 +419,13 @@ def test_a_running_process_learns_of_an_undo(kept_app: Any, monkeypatch: Patch) 
     later = history.monotonic() + history.RECHECK_S
     monkeypatch.setattr(history, "monotonic", lambda: later)
     assert kept_app.f(0) == (0, 2)
+
+
+def test_a_change_that_was_never_kept_cannot_be_undone(project: Project) -> None:
+    at(project, 1).f(0)
+    app = at(project, 2)
     with pytest.raises(UnknownRef):
-        undo(kept_app.f, kept_app.accepted[0])
+        undo(app.f, *outdated(app.f))
 
 
 def test_an_undo_reaches_the_callers_that_have_used_a_kept_result(
@@ -489,7 +492,7 @@ def test_an_archive_adds_its_kept_changes_to_those_of_the_cache(
     kept_app: Any, project: Project, cache: Client, tmp_path: Path
 ) -> None:
     export_archive(cache, tmp_path / "archive")
-    undo(kept_app.f, kept_app.accepted[0])
+    delete_entry(cache, kept_app.f, KEPT_CHANGES)
     kept_app.f.clear()
     at(project, 5).f(5)
     keep(at(project, 6).f)
@@ -498,59 +501,60 @@ def test_an_archive_adds_its_kept_changes_to_those_of_the_cache(
     assert [at(project, 2).f(0), at(project, 6).f(5)] == [(0, 1), (5, 5)]
 
 
+def test_an_archive_brings_back_neither_an_undone_change_nor_what_was_built_on_it(
+    kept_app: Any, project: Project, cache: Client, tmp_path: Path
+) -> None:
+    assert kept_app.caller(0) == (0, 1)
+    export_archive(cache, tmp_path / "archive")
+    undo(kept_app.f, kept_app.accepted[0])
+
+    imported = import_archive(cache, tmp_path / "archive")
+    assert kept_app.accepted[0].name in imported.reasons[0]
+    app = at(project, 2)
+    assert [app.caller(0), app.f(0), *app.many([0])] == [(0, 2), (0, 2), (0, 1)]
+
+
 # --- what is outdated -----------------------------------------------------------------------------
 
 
 def test_only_calls_that_have_not_run_again_are_outdated(project: Project) -> None:
     at(project, 1).many(list(range(100)))
-    assert not verdicts(at(project, 1).many)
+    report = review(at(project, 1).many)
+    assert (report.verdicts, report.doubts, len(report.examined)) == ([], {}, 100)
+
+    at(project, 2).many(list(range(30)))
+    (verdict,) = review(at(project, 2).many, since="last-run").verdicts
+    assert [each.heading for each in verdict.differences] == ["helper in app.py"]
+    assert (verdict.tally.loss.results, verdict.tally.loss.cost_s > 0) == (70, True)
 
     app = at(project, 2)
-    app.many(list(range(30)))
-    (verdict,) = outdated(app.many)
-    assert verdict.change.labels == ("function app.helper",)
-    assert verdict.loss is not None
-    assert (verdict.loss.results, verdict.loss.cost_s > 0) == (70, True)
-
     app.many(list(range(100)))
-    assert not outdated(app.many)
+    assert not review(app.many, since="last-run").verdicts
 
 
-def test_results_from_before_two_edits_are_offered_separately(project: Project) -> None:
+def test_results_from_before_the_last_run_are_not_offered(project: Project) -> None:
     at(project, 1).many([1, 2, 3])
     at(project, 2).many([1])
-    found = outdated(at(project, 3).many)
-    assert [(each.is_latest, each.loss and each.loss.results) for each in found] == [
-        (True, 1),
-        (False, 2),
-    ]
+    assert [each.tally.loss.results for each in keep(at(project, 3).many)] == [1]
+
+    app = at(project, 3)
+    assert not outdated(app.many)
+    assert app.many([1, 2]) == [(1, 2), (2, 3)]
 
 
-def test_a_change_that_has_long_been_in_use_is_not_reported(
-    project: Project, cache: Client, monkeypatch: Patch
-) -> None:
+def test_a_change_that_has_been_run_is_not_reported(project: Project) -> None:
     at(project, 1).f(1)
     at(project, 2).f(2)
-    assert outdated(at(project, 2).f)
-
-    two_days_later = time.time() + 2 * changes.SETTLED_AFTER_S
-    monkeypatch.setattr("tiercluster.memoize.keys.revision_keys.time.time", lambda: two_days_later)
-    at(project, 2).f(2)
-    end_process(cache)
-    assert not outdated(at(project, 2).f)
-
-
-def test_a_newer_branch_does_not_outdate_the_main_one(project: Project) -> None:
-    at(project, 1).f(1)
-    at(project, 2).f(2)
-    assert not verdicts(at(project, 1).f)
+    report = review(at(project, 2).f)
+    assert not report.verdicts
+    assert [each.old.base.since for each in report.elsewhere] == ["last-run"]
 
 
 def test_a_lambda_in_the_arguments_cannot_be_judged(project: Project) -> None:
     definition = "def f(step): return step()\ndef job(): return f(lambda: 1)"
     start_process(project, DEFINING, definition=definition).job()
-    (verdict,) = verdicts(start_process(project, DEFINING, definition=definition).f)
-    assert "<lambda>" in verdict.reason
+    (doubt,) = review(start_process(project, DEFINING, definition=definition).f).doubts
+    assert "<lambda>" in doubt
 
 
 # --- the warning ----------------------------------------------------------------------------------
@@ -558,7 +562,7 @@ def test_a_lambda_in_the_arguments_cannot_be_judged(project: Project) -> None:
 
 @pytest.fixture
 def all_is_costly(monkeypatch: Patch) -> None:
-    monkeypatch.setattr(history, "COSTLY_CHANGE_S", 1e-9)
+    monkeypatch.setattr(announcements, "COSTLY_CHANGE_S", 1e-9)
 
 
 @pytest.mark.usefixtures("all_is_costly")
@@ -574,8 +578,10 @@ def test_a_costly_change_is_announced_once_and_before_the_run(
         start_process(project, DEFINING, definition=definition, revision=2).f(x)
     warning, *runs = caplog.messages
     assert runs == ["running", "running"]
-    assert "change to the function app.f. That sets aside 3 results" in warning
-    assert "tiercluster keep app.f:" in warning
+    assert "app.f does not use 3 results" in warning
+    shown, _ = warning.split("tiercluster keep app.f:")
+    assert "-def f(x): logging.error('running'); return 1" in shown
+    assert "+def f(x): logging.error('running'); return 2" in shown
 
 
 def test_a_cheap_change_is_not_announced(project: Project, caplog: Log) -> None:
@@ -590,7 +596,7 @@ def test_an_edited_global_is_announced_but_a_sweep_is_not(project: Project, capl
     for rate in (0, 1):
         start_process(project, DEFINING, definition=definition, rate=rate).f()
     (warning,) = caplog.messages
-    assert "global app.RATE" in warning
+    assert "-RATE = 0\n    +RATE = 1" in warning
 
     for rates in ([2, 3, 4], [5, 6]):
         app = start_process(project, DEFINING, definition=definition, rate=1)
@@ -602,7 +608,10 @@ def test_an_edited_global_is_announced_but_a_sweep_is_not(project: Project, capl
 def test_explain_gives_a_command_that_a_running_process_follows_at_once(project: Project) -> None:
     at(project, 1).f(0)
     app = at(project, 2)
-    assert app.f.explain(0).keep_command.startswith("tiercluster keep app.f:")
+    *comments, command = app.f.explain(0).keep_command.splitlines()
+    assert command.startswith("tiercluster keep app.f:")
+    assert all(line.startswith("#") for line in comments)
+    assert "#     +    return 2" in comments
     keep(app.f)
     assert (app.f(0), app.f.explain(0).keep_command) == ((0, 1), None)
 
@@ -624,8 +633,8 @@ def test_keeping_and_hitting_take_the_same_requests_at_any_size() -> None:
         return CachedCalls(memory.api, f, Caching())
 
     def keep_latest(calls: CachedCalls) -> Any:
-        (verdict,) = yield from calls.find_outdated(counts=False)
-        yield from kept.keep(verdict.catalog, verdict.change)
+        (verdict,) = memory.run(review_calls(calls)).verdicts
+        return kept.keep(verdict.subject.catalog, verdict.change)
 
     counts = set()
     for size, is_batched in ((10, False), (10, True), (2000, True)):

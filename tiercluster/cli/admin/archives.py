@@ -11,7 +11,7 @@ import click
 
 from tiercluster import Client
 from tiercluster.cli.clients import open_client
-from tiercluster.cli.exit_codes import Code, Stop, print_note
+from tiercluster.cli.exit_codes import Code, Stop, one_line, print_note
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import Location, deadline_flag, json_flag, not_empty, reach_cache
 from tiercluster.cli.progress import progress_bar
@@ -173,6 +173,8 @@ def import_(
     if result.refused:
         code = Code.REFUSED if result.denied else Code.FAILED
         raise Stop(code, f"values left out: {result.refused:,}; " + "; ".join(result.reasons))
+    for reason in result.reasons:
+        print_note(one_line(reason))
 
 
 def _print_counts(result: Imported) -> None:

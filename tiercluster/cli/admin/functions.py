@@ -21,6 +21,7 @@ from tiercluster.memoize.catalog.reports import (
     FUNCTION_HEADINGS,
     RESULT_HEADINGS,
     CachedResult,
+    describe_kept_changes,
     escape_unprintable,
     format_row,
     short_names,
@@ -162,6 +163,8 @@ def _print_functions(client: Client, *, everywhere: bool, as_json: bool) -> None
         for stats in all_stats
     ]
     print_table(("namespace", *FUNCTION_HEADINGS), rows)
+    for line in describe_kept_changes(all_stats):
+        click.echo(line)
 
 
 def _print_results(client: Client, name: str, *, everywhere: bool, as_json: bool) -> None:

@@ -7,7 +7,6 @@ import gc
 import inspect
 import os
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, redirect_stdout
 from importlib import import_module
@@ -17,29 +16,18 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
 
-from tiercluster import Client
 from tiercluster.cli.exit_codes import Code, Stop
 from tiercluster.client.functions import AsyncCachedFunction, CachedFunction
 from tiercluster.client.runners import Runner
-from tiercluster.client.setup import api_of, runner_of
+from tiercluster.client.setup import api_of
 from tiercluster.errors import NotCached
 from tiercluster.memoize import switches
-from tiercluster.memoize.calls.cached_calls import CachedCalls
-from tiercluster.memoize.catalog.listings import Listing
-from tiercluster.memoize.catalog.pruning import UNUSED_S
-from tiercluster.memoize.catalog.reports import without_hash
-from tiercluster.memoize.catalog.revisions import read_history_and_kept
 from tiercluster.memoize.keys.function_keys import prefix_in_script
 from tiercluster.operations.steps import Procedure
 from tiercluster.procedures import scans
 from tiercluster.values.classes import SCRIPTS
 
 _DECORATOR_NAMES = (b"cached", b"batched")
-_UNDEFINED = (
-    "it has been used lately, but was not found. If you have renamed or moved it, its results will "
-    "be computed again. If it is in a script, pass the script's path. A function that is decorated "
-    "inside another cannot be found"
-)
 
 _found: list[Any] = []  # keeps the functions of finished scripts alive
 
@@ -112,11 +100,8 @@ def load(targets: Sequence[str]) -> Iterator[Loaded]:
             yield Loaded([function._runner for function in take_new_functions()], interruptions)
 
 
-def find_undefined(targets: Sequence[str]) -> Iterator[tuple[str, str]]:
-    """After `load`, yield the targets' functions that have recent results but were not found.
-
-    Each comes with the reason why it cannot be judged.
-    """
+def is_in_targets(function: str, targets: Sequence[str]) -> bool:
+    """After `load`, return whether a name such as "__main__.fit@train.py" belongs to a target."""
     # A file may have been used as a module or as a script, whichever way it was named here.
     modules = [_module_named_by(target) or Path(target).stem for target in targets]
     files = {Path(target).name for target in targets if target.endswith(".py")}
@@ -124,28 +109,8 @@ def find_undefined(targets: Sequence[str]) -> Iterator[tuple[str, str]]:
         is_package = hasattr(sys.modules.get(module), "__path__")
         files.add("__main__.py" if is_package else f"{module.rpartition('.')[2]}.py")
 
-    calls = [function._runner.calls for function in _cached_functions()]
-    defined = {
-        without_hash(each.catalog.result_prefix[:-1])
-        for each in calls
-        if isinstance(each, CachedCalls)
-    }
-    clients = [each for each in gc.get_objects() if type(each) is Client]
-    clients_by_cache = {
-        (api_of(each).store.location, api_of(each).space.name): each for each in clients
-    }
-
-    for client in clients_by_cache.values():
-        for function in runner_of(client)(Listing(api_of(client)).names()):
-            name = without_hash(function.name)
-            dotted_name, _, script = name.partition("@")
-            is_target = script in files if script else _is_within(dotted_name, modules)
-            if name in defined or not is_target:
-                continue
-
-            history, _kept = runner_of(client)(read_history_and_kept(function.catalog.keys))
-            if any(each.used_at > time.time() - UNUSED_S for each in history.entry.revisions):
-                yield name, _UNDEFINED
+    dotted_name, _, script = function.partition("@")
+    return script in files if script else _is_within(dotted_name, modules)
 
 
 def _is_within(name: str, modules: Sequence[str]) -> bool:

@@ -38,11 +38,11 @@ from tiercluster.errors import (
 )
 from tiercluster.memoize.calls import variants
 from tiercluster.memoize.calls.claims import MAX_ATTACHED_BYTES
-from tiercluster.memoize.catalog import entry_keys, revisions
+from tiercluster.memoize.catalog import entry_keys, kept, revisions
 from tiercluster.memoize.catalog.entries import api_for
 from tiercluster.memoize.catalog.exported import attachment_of
 from tiercluster.memoize.catalog.records import Record, parse_entry
-from tiercluster.memoize.catalog.revisions import KeptList
+from tiercluster.memoize.catalog.revisions import KeptLinks, KeptList
 from tiercluster.memoize.catalog.stored import peek_results
 from tiercluster.memoize.inputs import traces
 from tiercluster.memoize.inputs.traces import SIGNATURE_BYTES
@@ -97,6 +97,10 @@ DAMAGED: Final = (
     "values cannot be decompressed, because they were already damaged in the cache that they came "
     "from: compute them again"
 )
+UNDONE: Final = (
+    "the change {} was undone in this cache, so it was left out, and so were the results that may "
+    "be built on it"
+)
 EVICTED: Final = (
     "values were evicted right after the import: the cache or the namespace's quota is too small"
 )
@@ -109,14 +113,15 @@ class Imported:
     Attributes:
         imported: The number of values that were added, and were still in the cache at the end.
         present: The number that were skipped because their keys already had a value.
-        expired: The number whose TTL has run out since the export.
+        expired: The number whose TTL has run out since the export, or that rest on a kept change
+            which was undone.
         untrusted: The number of pickles that were left out because they are not trusted, and of
             compressed values that are damaged.
         no_room: The number that a full cache or a quota has refused, or has evicted again. This
             includes results whose calls already have the maximum number of results for other
             inputs.
         denied: The number in namespaces to which the client's credentials may not write.
-        reasons: Messages that explain the last three counts, and say what to do.
+        reasons: Messages that explain what was left out, and say what to do.
         namespaces: The namespaces into which values were imported.
     """
 
@@ -276,6 +281,7 @@ class Importer:
         self._finished_bytes = 0
         self._counts = Counter[Outcome]()
         self._reasons: list[str] = []
+        self._tags_of_undone = defaultdict[bytes, set[bytes]](set)  # by namespace
         self._imported_by_namespace = defaultdict[bytes, list[_ImportedKey]](list)
 
     def run(self) -> Imported:
@@ -326,7 +332,11 @@ class Importer:
             for item in _undecided(items):
                 self._refuse_or_sign_pickle(item, source_namespace)
 
-            self._run(self._store_notes(api, batch))
+            self._run(self._store_notes(api, batch))  # An archive has these before the values.
+            for item in _undecided(items):
+                if not self._tags_of_undone[namespace].isdisjoint(item.entry.tags):
+                    item.outcome = Outcome.EXPIRED
+
             self._run(self._attach_metadata(api, _undecided(items)))
             self._run(self._store_values(api, _undecided(items)))
         except AccessDenied as error:
@@ -509,20 +519,35 @@ class Importer:
         if not notes:
             return
 
-        keys = [entry_keys.note_key(api.space.name, note.name) for note in notes]
+        # If both the archive and this cache have kept changes of a function, all of them apply,
+        # except those that were undone here.
+        plain_notes = {}
+        for note in notes:
+            key = entry_keys.note_key(api.space.name, note.name)
+            links_key = entry_keys.sibling_entry(key, entry_keys.KEPT_LINKS)
+            if key == links_key:
+                imported_links = replace(revisions.parse(KeptLinks, note.value), undone=())
+                add_links = partial(KeptLinks.merged_with, other=imported_links)
+                yield from revisions.update(KeptLinks, key, add_links)
+            elif key == entry_keys.sibling_entry(key, entry_keys.KEPT_CHANGES):
+                changes = revisions.parse(KeptList, note.value).changes
+                undone = yield from kept.add_unless_undone(key, links_key, changes)
+                for link in undone:
+                    self._tags_of_undone[api.space.name].update(
+                        kept.tags_of_dependents(link.function)
+                    )
+                    self._add_reason(UNDONE.format(link.function + link.change_id))
+            else:
+                plain_notes[key] = note
+        if not plain_notes:
+            return
+
+        notes = list(plain_notes.values())
         values = [note.value for note in notes]
         flags = [api.add_storage_flags(RAW, self._base_metadata(note.retention)) for note in notes]
-
-        write = OnceStoreOp(Mode.ADD, keys, values, bytes(flags), None)
+        write = OnceStoreOp(Mode.ADD, list(plain_notes), values, bytes(flags), None)
         write.ttls = [note.retention.remaining_ttl_s for note in notes]
         yield write
-
-        # If both the archive and this cache have kept changes of a function, all of them apply.
-        for key, value, version in zip(keys, values, write.versions, strict=True):
-            if not version and entry_keys.is_key_of_kept_changes(key):
-                imported = revisions.parse(KeptList, value)
-                merge = partial(KeptList.with_changes, added=imported.changes)
-                yield from revisions.update(KeptList, key, merge)
 
     def _attach_metadata(self, api: Api, items: Sequence[_ImportItem]) -> Procedure[None]:
         """Give each item the metadata to store with it, including a token for each of its tags.

@@ -25,7 +25,7 @@ single_flight   computing a missing value once while other callers wait
 get_or_set      a call with a key of the user's, and no decorator
 variants        several results of one call, for colleagues and branches that differ
 history         the revisions that a function has had, and the changes that users have kept
-changes         what has changed since those revisions, as `outdated` reports without a call
+announcements   the warning, or the error, that a change sets costly results aside
 former_names    the names under which a script has stored results before
 bypassing       running uncached where the checks cost more than a run, as `payoff` decides
 explanations    why a call misses

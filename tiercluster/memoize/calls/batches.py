@@ -319,8 +319,9 @@ class BatchedCalls(CachedCalls):
         caching: Caching,
         hits: Hits | None = None,
         caveats: Caveats | None = None,
+        prefix: str | None = None,
     ) -> None:
-        super().__init__(api, function, caching, hits, caveats)
+        super().__init__(api, function, caching, hits, caveats, prefix)
         batching = caching.batching
         assert batching is not None
         self._batching = batching

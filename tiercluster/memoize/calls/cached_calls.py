@@ -10,13 +10,14 @@ The methods are generators that yield their I/O steps, so that sync and async cl
 A result outlives its TTL only by the seconds of the ``stale`` option.
 
 A miss first goes through `single_flight`, so that only one caller computes. A call may also have
-results under *earlier keys*: from before a change that a user has kept (`history`), or from before
-its script's project was renamed (`former_names`).
+results under *earlier keys*: from before a change that a user has kept, which may have moved the
+function (`history`), or from before its script's project was renamed (`former_names`).
 """
 
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -87,10 +88,12 @@ from .payoff import NOTICEABLE_CHECK_S
 from .variants import Variants
 
 if TYPE_CHECKING:
+    from tiercluster.memoize.keeping.review import Subject
+
+    from .announcements import Announcements
     from .computing import Computing
     from .explanations import Explainer
     from .former_names import FormerNames
-    from .outdated import Verdict
     from .single_flight import SingleFlightLock
 
 
@@ -177,8 +180,12 @@ class CachedCalls:
         caching: Caching,
         hits: Hits | None = None,
         caveats: Caveats | None = None,
+        prefix: str | None = None,
     ) -> None:
-        """Check the options, so that a mistake raises at decoration and not in the first call."""
+        """Check the options, so that a mistake raises at decoration and not in the first call.
+
+        With a ``prefix``, this stands for the function as it was named before a move.
+        """
         self._client_api = api
         self._function = function
         self._caching = caching
@@ -215,6 +222,7 @@ class CachedCalls:
             has_ttl=caching.ttl is not DEFAULT and self._ttl_s is not None,
             watch=caching.watch,
             caveats=caveats,
+            prefix=prefix,
         )
         self.caveats: Caveats = self._keys.caveats
 
@@ -242,10 +250,8 @@ class CachedCalls:
         scheme = self._keys.scheme
         self._history = None
         if isinstance(scheme, DefaultKeys):
-            self._history = FunctionHistory(
-                self._api, scheme, self._catalog, self._trust, self._hits
-            )
-        self._by_former_name: dict[Home, Self] = {}
+            self._history = FunctionHistory(scheme, self._catalog, self._trust, self._hits)
+        self._by_former_name: dict[Home | str, Self] = {}
 
         # These measure whether caching the function saves time.
         keep_reason = self._reason_to_keep_caching()
@@ -287,6 +293,13 @@ class CachedCalls:
         # A custom key does not contain the name of a script's project, so has no former names.
         script = self._caching.home if self._caching.key is None else None
         return FormerNames(self._api, self._keys, self._catalog, script or Home())
+
+    @lazy_property
+    def _announcements(self) -> Announcements:
+        from .announcements import Announcements  # noqa: PLC0415
+
+        assert self._history is not None
+        return Announcements(self._as_subject(), self._history)
 
     @lazy_property
     def _computing(self) -> Computing:
@@ -849,7 +862,8 @@ class CachedCalls:
         self._catalog.forget_version()
 
         former_names = yield from self._former_names.find()
-        for former_function in self._as_previously_named(former_names):
+        moved = yield from self._read_moves()
+        for former_function in (*self._as_previously_named(former_names), *moved):
             count += yield from former_function.prune(older_than, is_dry=is_dry)
         return count
 
@@ -862,6 +876,8 @@ class CachedCalls:
             former_names = yield from self._former_names.revoke_other_copies()
             for former_function in self._as_previously_named(former_names):
                 yield from former_function.clear()
+            for moved_function in (yield from self._read_moves()):
+                yield from moved_function.clear()
         self._former_names.reset()
 
     def _clear_results(self) -> Procedure[int]:
@@ -937,11 +953,20 @@ class CachedCalls:
         """Add the command that keeps the function's results to the explanation of a miss."""
         if self._history is None or miss.reason != "changed" or not switches.allows_runs():
             return miss
+        from tiercluster.memoize.keeping.bases import Bases  # noqa: PLC0415
+
+        if not self._history.entry.revisions:
+            return miss
         try:
-            command = yield from self._history.offer(call)
+            lines = yield from self._announcements.offer(call, Bases())
         except TierclusterError:  # as for a client that may only read
             return miss
-        return replace(miss, keep_command=command)
+        if not lines:
+            return miss
+
+        # The change is shown in comments, so that the whole text is still a command.
+        comments = [f"# {line}".rstrip() for line in lines[:-1]]
+        return replace(miss, keep_command="\n".join([*comments, lines[-1].strip()]))
 
     def _why_bypassed(self) -> str | None:
         """Return why a call would not even read the cache; None if it would."""
@@ -958,7 +983,8 @@ class CachedCalls:
 
         results = yield from list_results(self._catalog, self._keys.scheme.version())
         former_names = yield from self._former_names.find()
-        for former in self._as_previously_named(former_names):
+        moved = yield from self._read_moves()
+        for former in (*self._as_previously_named(former_names), *moved):
             results += yield from former.results()
         return Table(RESULT_HEADINGS, results)
 
@@ -980,6 +1006,8 @@ class CachedCalls:
         )
         functions = [self] if may_have_other_keys else []
         if not self._stale_s:  # a result under a former name would never be renewed
+            if self._history.moved_from:
+                functions += yield from self._before_moves(RECHECK_S)
             former_names = yield from self._former_names.find_after_miss()
             if former_names:
                 functions += self._as_previously_named(former_names)
@@ -1035,11 +1063,12 @@ class CachedCalls:
         # tag that undoing invalidates, and the changes are read only after that tag's token.
         outer_run = current_inheritance()
         if outer_run is not None and history.kept:
-            tags = [[tag_of_kept_results(self._catalog)]]
+            tags = [list(map(tag_of_kept_results, history.prefixes))]
             yield from outer_run.read_tokens(self.source, tags, calls=[])
             yield from history.read_if_older(0.0)
         else:
-            yield from history.read_if_older(RECHECK_S)
+            # A worker process cannot tell whether a cached function is waiting for its answer.
+            yield from history.read_if_older(0.0 if _is_worker_process() else RECHECK_S)
             if outer_run is not None and history.kept:  # that read has found the first one
                 return (yield from self._with_kept_keys(calls))
         return [history.with_kept_keys(call) for call in calls]
@@ -1078,10 +1107,14 @@ class CachedCalls:
 
         # An upgrade or a new secret is announced at any cost, since nobody has edited anything.
         refusals = self._trust.explain_refusals(missed)
-        upgrades = [refusal for refusal in refusals if refusal.is_upgrade]
         is_announced = False
         if self._history is not None:  # A function with ``key=`` has none.
-            is_announced = yield from self._history.announce(missed[0], at_any_cost=bool(upgrades))
+            self._history.note_miss(missed[0])
+        if self._history is not None and (self._history.entry.revisions or refusals):
+            if switches.is_guarded():
+                yield from self._announcements.guard(missed, refusals)
+            is_upgrade = any(refusal.is_upgrade for refusal in refusals)
+            is_announced = yield from self._announcements.warn(missed[0], at_any_cost=is_upgrade)
 
         for refusal in refusals:
             if not (refusal.is_upgrade and is_announced):
@@ -1092,15 +1125,58 @@ class CachedCalls:
     def catalog(self) -> Catalog:
         return self._catalog
 
-    def find_outdated(self, *, counts: bool) -> Procedure[list[Verdict]]:
-        """Say which stored results the function would compute again, under each of its names."""
-        from .outdated import judge  # noqa: PLC0415 - only a command needs it
+    def find_subjects(self) -> Procedure[list[Subject]]:
+        """Return what `outdated` reviews: the function under each name of its script's project."""
+        if self._history is None:
+            return []
+        names = [] if self._stale_s else (yield from self._former_names.find())
+        return [function._as_subject() for function in (self, *self._as_previously_named(names))]
 
-        verdicts = []
-        for function in (self, *(yield from self._find_under_former_names())):
-            if function._history is not None:
-                verdicts += yield from judge(function._history, function._catalog, counts=counts)
-        return verdicts
+    def _as_subject(self) -> Subject:
+        from tiercluster.memoize.keeping.review import Subject  # noqa: PLC0415
+
+        scheme = self._keys.scheme
+        assert self._history is not None
+        assert isinstance(scheme, DefaultKeys)
+        return Subject(self._catalog, scheme, self._history.keys, self._trust, not self._stale_s)
+
+    def _before_moves(self, max_age_s: float | None = None) -> Procedure[list[Self]]:
+        """Return this function under each name that it had before a kept move.
+
+        With ``max_age_s``, this includes the names before those, whose entries may be that old.
+        """
+        history = self._history
+        assert history is not None
+        functions = []
+        for prefix in history.moved_from:
+            if prefix in history.prefixes:  # It was moved there and back.
+                continue
+            if prefix not in self._by_former_name:
+                moved = type(self)(
+                    self._client_api,
+                    self._function,
+                    self._caching,
+                    self._hits,
+                    self.caveats,
+                    prefix,
+                )
+                assert moved._history is not None
+                moved._history.follow(history)
+                self._by_former_name[prefix] = moved
+
+            moved = self._by_former_name[prefix]
+            functions.append(moved)
+            if max_age_s is not None and moved._history is not None:
+                yield from moved._history.read_if_older(max_age_s)
+                functions += yield from moved._before_moves(max_age_s)
+        return functions
+
+    def _read_moves(self) -> Procedure[list[Self]]:
+        """Return this function under its names before the last move, as they are kept right now."""
+        if self._history is None:
+            return []
+        yield from self._api.errors.or_miss(self._history.read(), fallback=None)
+        return (yield from self._before_moves())
 
     def _as_previously_named(self, names: Sequence[Home]) -> list[Self]:
         """Return this function as it was under each former name, only for reads and deletes."""
@@ -1117,17 +1193,18 @@ class CachedCalls:
         if self._stale_s:  # a result under a former name would never be renewed
             return []
         names = yield from self._former_names.find()
-        return self._as_previously_named(names)
+        return self._as_previously_named(names) + (yield from self._read_moves())
 
     def _invalidate_under_former_names(
         self, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Procedure[bool]:
-        """Make sure that no copy of a script still finds an old result under a former name."""
+        """Make sure that no copy of a script, and no moved function, finds an old result."""
         names = yield from self._api.errors.or_miss(
             self._former_names.revoke_other_copies(), fallback=[]
         )
         had_result = False
-        for former in self._as_previously_named(names):
+        moved = yield from self._read_moves()
+        for former in (*self._as_previously_named(names), *moved):
             had_result |= yield from former.invalidate(tuple(args), dict(kwargs))
         return had_result
 
@@ -1162,6 +1239,11 @@ def _inputs_to_track(api: Api, function: Callable[..., Any], caching: Caching) -
     if caching.key is not None:
         return tracking
     return with_project_options(tracking, api.options.untracked, api.options.hash_by)
+
+
+def _is_worker_process() -> bool:
+    multiprocessing = sys.modules.get("multiprocessing.process")
+    return multiprocessing is not None and multiprocessing.parent_process() is not None
 
 
 def _fail_instead_of_running(step: Compute) -> Procedure[Any]:

@@ -14,7 +14,6 @@ from tiercluster.common.units import short_time
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.catalog.call_tags import CallTags
 from tiercluster.memoize.catalog.catalog import Catalog, shorten_digests
-from tiercluster.memoize.catalog.kept import name_of_change
 from tiercluster.memoize.catalog.records import NO_TOKENS, NO_VERSION, Digests, Record
 from tiercluster.memoize.catalog.reports import (
     KEPT_NOTE,
@@ -211,7 +210,7 @@ class Explainer:
 
         is_before_upgrades = any(predates(trace, change.upgrades) for change in changes)
         return [
-            name_of_change(self.catalog, change)
+            kept.name_of(change, self.catalog)
             for change in changes
             if (change.upgrades and is_before_upgrades)
             or (call.kept_key and change.old != change.new)

@@ -7,8 +7,6 @@ record        the catalog entry that describes one result
 code version  the hash of a function's code and globals, which is a part of each default key
 default key   a key that tiercluster derives, as opposed to a *custom key* from ``key=``
 item result   the result for one item of a batched function; most quick ones have no record
-revision      a function's code and the versions of its libraries, as some process has used them
-change        the difference between two revisions; it is *kept* if a user has declared it harmless
 
 catalog       reads and writes the entries of one function
 entries      parses, reads and writes entries of any function
@@ -21,9 +19,9 @@ call_tags     the tags by which an invalidation reaches the callers of a functio
 records       the entry that describes one result
 hits          counts hits in memory until they are written
 listings      lists all cached functions
-revisions     the entries with the revisions and the kept changes of one function
+revisions     the entries with the revisions and the kept changes, which `keeping` explains
 kept          keeps a change, and finds the code whose results are kept
-losses        counts the results that a change sets aside
+losses        estimates the results that a change sets aside
 pruning       deletes the results of code that is no longer used
 versions      the part of a key that identifies the function's code
 reports       the types that users see

@@ -25,6 +25,7 @@ from .entries import api_for, code_version_in, read_records
 from .records import (
     Record,
 )
+from .revisions import read_all
 
 
 def delete_namespace(api: Api, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
@@ -40,6 +41,18 @@ def clear_results(catalog: Catalog, on_keys: OnKeys = ignore_keys) -> Procedure[
     Raises:
         Unavailable: The function may have custom keys, and an outage hides some entries.
     """
+    # A function that was moved still uses the results under its earlier names.
+    count = 0
+    prefixes = [catalog.result_prefix]
+    for prefix in prefixes:
+        under_name = Catalog(catalog.api, prefix)
+        count += yield from _clear_under_one_name(under_name, on_keys)
+        entries = yield from read_all(under_name.keys)
+        prefixes += [each for each in entries.moved_from if each not in prefixes]
+    return count
+
+
+def _clear_under_one_name(catalog: Catalog, on_keys: OnKeys) -> Procedure[int]:
     count = yield from _clear_custom_keys(catalog, on_keys)
     default_key_prefix = catalog.result_prefix + "{"  # the hash of the arguments follows
     count += yield from scans.delete_prefix(catalog.api, default_key_prefix, on_keys)

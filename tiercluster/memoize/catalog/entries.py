@@ -206,5 +206,6 @@ def read_synthetic_records(catalog_keys: Iterable[bytes]) -> Procedure[list[Reco
     return [record for record in records.values() if record is not None]
 
 
-def in_batches[T](items: Sequence[T]) -> Iterator[Sequence[T]]:
-    return (items[start : start + BATCH_SIZE] for start in range(0, len(items), BATCH_SIZE))
+def in_batches[T](items: Sequence[T], size: int | None = None) -> Iterator[Sequence[T]]:
+    size = size or BATCH_SIZE
+    return (items[start : start + size] for start in range(0, len(items), size))

@@ -7,7 +7,7 @@ hexadecimal, by which nodes check rights, and a hash of the function's name:
     NAMESPACE:FUNCTION:vVERSION                      a `CodeVersion`
     NAMESPACE:FUNCTION:tVERSION                      the Unix time of its last hit, in microseconds
     NAMESPACE:FUNCTION:iINPUTS                       the `Imports` of a call
-    NAMESPACE:FUNCTION:i0, ...:i1                    its `History` and its `KeptList`
+    NAMESPACE:FUNCTION:i1, ...:i2, ...:i3            its `KeptList`, `History` and `KeptLinks`
     NAMESPACE:FUNCTION:u                             why a call has run `Uncached`
     NAMESPACE:FUNCTION:stake                         the bypass threshold, in microseconds
     NAMESPACE:FUNCTION:pinned                        1 if the cache must never be bypassed
@@ -44,9 +44,11 @@ BYPASS_FORBIDDEN: Final = "pinned"
 HIT_COUNT: Final = "hits"
 TIME_SAVED: Final = "saved"
 NAME_OWNER: Final = "owner"
-# These two match `NOTE_NAME`, since release 0.2 refuses an archive that has a note of another form.
-HISTORY: Final = "i0"
+# These match `NOTE_NAME`, since release 0.2 refuses an archive that has a note of another form.
+FIRST_HISTORY: Final = "i0"  # as release 0.3 has stored it
 KEPT_CHANGES: Final = "i1"
+HISTORY: Final = "i2"
+KEPT_LINKS: Final = "i3"
 
 NOTE_NAME: Final = re.compile(r"[0-9a-f]{16}:[itv][0-9a-f]{0,64}")  # see `note_names`
 
@@ -136,8 +138,9 @@ def is_key_of_code_version(encoded_key: bytes) -> bool:
     return prefix is not None and encoded_key.startswith(b"v", len(prefix))
 
 
-def is_key_of_kept_changes(encoded_key: bytes) -> bool:
-    return encoded_key == (function_prefix_of(encoded_key) or b"") + KEPT_CHANGES.encode()
+def sibling_entry(encoded_key: bytes, name: str) -> bytes:
+    """Return the key of an entry, such as `HISTORY`, of the function that has this catalog key."""
+    return (function_prefix_of(encoded_key) or b"") + name.encode()
 
 
 def note_names(encoded_keys: Iterable[bytes]) -> list[str]:

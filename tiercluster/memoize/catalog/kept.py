@@ -12,18 +12,34 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
 from tiercluster.common.recent import Recent
 from tiercluster.errors import Refused, UnknownRef
+from tiercluster.operations.operations import GetOp
 from tiercluster.operations.steps import Procedure
+from tiercluster.values.envelopes import tag_ids
 
-from .catalog import Catalog
-from .entry_keys import KEPT_CHANGES
-from .revisions import MAX_KEPT_CHANGES, Change, Code, KeptList, Upgrade, read_kept, update
+from .call_tags import CallTags
+from .catalog import LAST_USE_TTL_S, Catalog
+from .entry_keys import HISTORY, KEPT_CHANGES, KEPT_LINKS
+from .revisions import (
+    MAX_KEPT_CHANGES,
+    Change,
+    Code,
+    History,
+    KeptLinks,
+    KeptList,
+    Link,
+    Revision,
+    Upgrade,
+    parse,
+    read_all,
+    update,
+)
 
 MAX_PATHS: Final = 1000  # that are followed from one code; a result beyond them is a miss
 MAX_REMEMBERED_CODES: Final = 64
@@ -33,15 +49,31 @@ Ancestors = dict[Code, list[frozenset[Upgrade]]]
 
 
 class KeptChanges:
-    """The graph of one function's kept changes. It is false if there are none."""
+    """The graph of one function's kept changes. It is false if there are none.
 
-    def __init__(self, changes: tuple[Change, ...] = ()) -> None:
+    Args:
+        changes: The changes, oldest first.
+        later_prefixes: For those that were kept after a move, the function's new prefix, by id.
+    """
+
+    def __init__(
+        self, changes: tuple[Change, ...] = (), later_prefixes: Mapping[str, str] | None = None
+    ) -> None:
         self.changes = changes
+        self._later_prefixes = later_prefixes or {}
         self.has_upgrades = any(change.upgrades for change in changes)
         self._ancestors = Recent[Code, Ancestors](MAX_REMEMBERED_CODES)
 
     def __bool__(self) -> bool:
         return bool(self.changes)
+
+    def name_of(self, change: Change, catalog: Catalog) -> str:
+        return self._later_prefixes.get(change.id, catalog.result_prefix) + change.id
+
+    def followed_by(self, later: KeptChanges, prefix: str) -> KeptChanges:
+        """Add the changes that the function has under the prefix that it was moved to."""
+        prefixes = {each.id: prefix for each in later.changes} | dict(later._later_prefixes)
+        return KeptChanges(self.changes + later.changes, {**self._later_prefixes, **prefixes})
 
     def ancestors_of(self, code: Code) -> Ancestors:
         """Return the codes whose results this one may use: first itself, and then the nearest."""
@@ -113,8 +145,19 @@ def _combine(earlier: Collection[Upgrade], later: frozenset[Upgrade]) -> frozens
 
 
 def read_kept_changes(catalog: Catalog) -> Procedure[KeptChanges]:
-    kept = yield from read_kept(catalog.keys)
-    return KeptChanges(kept.changes)
+    """Return the changes that keep results under this name, even those from after a move."""
+    entries = yield from read_all(catalog.keys)
+    kept = KeptChanges(entries.kept.changes)
+
+    seen = {catalog.result_prefix}
+    unread = [(catalog.result_prefix, link.function) for link in entries.links.successors]
+    for earlier_prefix, prefix in unread:
+        entries = yield from read_all(Catalog(catalog.api, prefix).keys)
+        if prefix not in seen and earlier_prefix in entries.moved_from:
+            seen.add(prefix)
+            kept = kept.followed_by(KeptChanges(entries.kept.changes), prefix)
+            unread += [(prefix, link.function) for link in entries.links.successors]
+    return kept
 
 
 def name_of_change(catalog: Catalog, change: Change) -> str:
@@ -122,18 +165,36 @@ def name_of_change(catalog: Catalog, change: Change) -> str:
     return catalog.result_prefix + change.id
 
 
-def tag_of_kept_results(catalog: Catalog) -> str:
+def tag_of_kept_results(prefix: str) -> str:
     """Return the tag that a cached function inherits by using a kept result of this one."""
-    return f"\0kept:{catalog.result_prefix}"
+    return f"\0kept:{prefix}"
 
 
-def keep(catalog: Catalog, change: Change) -> Procedure[None]:
+def tags_of_dependents(prefix: str) -> list[bytes]:
+    """Return the tag ids of the results that may be built on a kept result of this function.
+
+    A caller cannot see the calls in its worker processes, so it has the tag for any call instead.
+    """
+    return [*tag_ids([tag_of_kept_results(prefix)]), CallTags.of_function(prefix).any]
+
+
+def keep(catalog: Catalog, change: Change, moved_from: str | None = None) -> Procedure[None]:
     """Declare a change harmless, so that the results from before it are hits again.
+
+    Args:
+        catalog: The function's catalog.
+        change: The change.
+        moved_from: The prefix of the function's keys before the change, if it had another one.
 
     Raises:
         Refused: The function has `MAX_KEPT_CHANGES` already.
         Unavailable: An outage may hide the changes that were kept earlier.
     """
+
+    def add_links(links: KeptLinks) -> KeptLinks:
+        moves = () if moved_from is None else (Link(change.id, moved_from),)
+        undone = tuple(link for link in links.undone if link.change_id != change.id)
+        return replace(links, undone=undone).merged_with(KeptLinks(moves=moves))
 
     def add_change(kept: KeptList) -> KeptList:
         if len(kept.without(change.id).changes) == MAX_KEPT_CHANGES:
@@ -145,27 +206,70 @@ def keep(catalog: Catalog, change: Change) -> Procedure[None]:
         return kept.with_changes((replace(change, kept_at=time.time()),))
 
     yield from catalog.api.store.check_listable()
+    if moved_from is not None:  # `prune` and the listings must find the move from its old end
+        successor = KeptLinks(successors=(Link(change.id, catalog.result_prefix),))
+        old_key = Catalog(catalog.api, moved_from).keys.entry(KEPT_LINKS)
+        yield from update(KeptLinks, old_key, partial(KeptLinks.merged_with, other=successor))
+    yield from update(KeptLinks, catalog.keys.entry(KEPT_LINKS), add_links)
     yield from update(KeptList, catalog.keys.entry(KEPT_CHANGES), add_change)
 
 
-def undo(catalog: Catalog, change_id: str) -> Procedure[Change]:
-    """Stop keeping results across a change, and return the change.
+def add_revision(catalog: Catalog, revision: Revision) -> Procedure[None]:
+    add = partial(History.with_revision, new=revision)
+    yield from update(History, catalog.keys.entry(HISTORY), add, ttl_s=LAST_USE_TTL_S)
+
+
+def add_unless_undone(
+    kept_key: bytes, links_key: bytes, changes: Collection[Change]
+) -> Procedure[list[Link]]:
+    """Keep the changes from an archive. Return those that were undone, and so are left out."""
+    read = GetOp((links_key,))
+    yield read
+    undone = {link.change_id: link for link in parse(KeptLinks, read.datas[0]).undone}
+
+    added = tuple(change for change in changes if change.id not in undone)
+    yield from update(KeptList, kept_key, partial(KeptList.with_changes, added=added))
+    return [undone[change.id] for change in changes if change.id in undone]
+
+
+def link_caller(callee: Catalog, link: Link) -> Procedure[None]:
+    """Have a caller's change undone whenever a change of a function that it calls is undone."""
+    add_link = partial(KeptLinks.merged_with, other=KeptLinks(callers=(link,)))
+    yield from update(KeptLinks, callee.keys.entry(KEPT_LINKS), add_link)
+
+
+def undo(catalog: Catalog, change_id: str) -> Procedure[list[str]]:
+    """Stop keeping results across a change, and across those of callers that rest on it.
+
+    Returns:
+        The names of all these changes.
 
     Raises:
-        UnknownRef: The function has no such kept change.
+        UnknownRef: The function has never had such a kept change.
         Unavailable: An outage may hide the change.
     """
     yield from catalog.api.store.check_listable()
-    kept = yield from read_kept(catalog.keys)
-    change = next((change for change in kept.changes if change.id == change_id), None)
-
-    # Callers may have stored results that are built from kept ones. A caller reads the tag's token
-    # before it reads the changes, so the change must go first. The tag goes even if the change has
-    # gone already, since an earlier try may have failed between the two steps.
-    remove_change = partial(KeptList.without, change_id=change_id)
-    yield from update(KeptList, catalog.keys.entry(KEPT_CHANGES), remove_change)
-    yield from catalog.api.tags.invalidate(tag_of_kept_results(catalog))
-
-    if change is None:
+    entries = yield from read_all(catalog.keys)
+    known_ids = {change.id for change in entries.kept.changes}
+    known_ids |= {link.change_id for link in entries.links.undone}
+    if change_id not in known_ids:
         raise UnknownRef(f"{catalog.result_prefix}{change_id} is not a kept change")
-    return change
+
+    # Each step is repeated for a change that has gone already, as an earlier try may have failed.
+    found = [Link(change_id, catalog.result_prefix)]
+    for undone in found:
+        keys = Catalog(catalog.api, undone.function).keys
+        add_undone = partial(KeptLinks.merged_with, other=KeptLinks(undone=(undone,)))
+        links = yield from update(KeptLinks, keys.entry(KEPT_LINKS), add_undone)
+
+        # Callers may have stored results that are built from kept ones. A caller reads the tag's
+        # token before it reads the changes, so the change must go first.
+        remove_change = partial(KeptList.without, change_id=undone.change_id)
+        yield from update(KeptList, keys.entry(KEPT_CHANGES), remove_change)
+        yield from catalog.api.tags.invalidate_ids(tags_of_dependents(undone.function))
+
+        for link in links.entry.callers:
+            of_caller = Link(link.their_change_id, link.function)
+            if link.change_id == undone.change_id and of_caller not in found:
+                found.append(of_caller)
+    return [each.function + each.change_id for each in found]

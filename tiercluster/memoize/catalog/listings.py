@@ -34,8 +34,14 @@ from .entries import (
     read_records,
     read_synthetic_records,
 )
-from .entry_keys import KEPT_CHANGES, UNCACHED_REASON, function_prefix_of, version_of_entry
-from .kept import KeptChanges, name_of_change, read_kept_changes
+from .entry_keys import (
+    KEPT_CHANGES,
+    KEPT_LINKS,
+    UNCACHED_REASON,
+    function_prefix_of,
+    version_of_entry,
+)
+from .kept import KeptChanges, read_kept_changes
 from .records import NO_VERSION, Record, unverified_stored_at
 from .reports import FunctionStats, compressed_size, without_hash
 from .stored import StoredRecord, filter_stored, peek_stored_results
@@ -141,7 +147,8 @@ class ListedFunction:
                 self._last_uncached_call = entry
                 self._learn_name(entry)
 
-        self._has_kept_changes |= self.catalog_prefix + KEPT_CHANGES.encode() in catalog_keys
+        for name in (KEPT_CHANGES, KEPT_LINKS):
+            self._has_kept_changes |= self.catalog_prefix + name.encode() in catalog_keys
 
         keys_by_version = self._group_record_keys_by_version(catalog_keys)
         self._seen_versions.update(keys_by_version)
@@ -239,12 +246,6 @@ class ListedFunction:
             kept = yield from read_kept_changes(self.catalog)
         usable_versions = self.current_versions | kept.versions_kept_for(self.current_versions)
         earlier_versions = self._bytes_by_version.keys() - usable_versions
-        stored_versions = sorted(self._bytes_by_version.keys() & usable_versions)
-        kept_across = dict.fromkeys(
-            name_of_change(self.catalog, change)
-            for version in stored_versions
-            for change in kept.find_after(version)
-        )
 
         return FunctionStats(
             namespace=self.namespace,
@@ -257,7 +258,7 @@ class ListedFunction:
             uncached=self._why_running_uncached(),
             used_network_without_ttl=self._newest_result_used_network_without_ttl(),
             compressed_bytes=compressed_size(total_bytes, self._saved_bytes),
-            kept_across=tuple(kept_across),
+            kept_across=tuple(kept.name_of(change, self.catalog) for change in kept.changes),
         )
 
     def _why_running_uncached(self) -> str:

@@ -19,11 +19,11 @@ from tiercluster.procedures.api import Api
 from tiercluster.procedures.scans import OnKeys, ignore_keys
 from tiercluster.values.keys import CATALOG
 
+from .catalog import Catalog
 from .entries import api_for, code_version_in, parse_count, parse_synthetic_record, read_entries
-from .entry_keys import catalog_keys_for, is_key_of_code_version, version_of_entry
-from .kept import KeptChanges
+from .entry_keys import is_key_of_code_version, version_of_entry
+from .kept import read_kept_changes
 from .records import unverified_stored_at
-from .revisions import read_kept
 from .versions import python_release_of
 
 UNUSED_S: Final = 30 * 24 * 3600.0  # by default, code that was used more recently keeps its results
@@ -39,8 +39,8 @@ class Pruning:
         self._api = api
         self._catalog_api = api_for(api, CATALOG)
         self._results_prefix = prefix + "{"
-        self._catalog_keys = catalog_keys_for(api.space.name, prefix)
-        self._catalog_prefix = self._catalog_keys.prefix
+        self._catalog = Catalog(api, prefix)
+        self._catalog_prefix = self._catalog.keys.prefix
         self._on_keys = on_keys
 
     def run(self, unused_s: float, *, is_dry: bool, current: str | None = None) -> Procedure[int]:
@@ -62,7 +62,7 @@ class Pruning:
         unused = {version for version in superseded if last_uses[version] <= cutoff}
 
         # A result that is kept across a change lasts as long as the code that it is kept for.
-        kept = KeptChanges((yield from read_kept(self._catalog_keys)).changes)
+        kept = yield from read_kept_changes(self._catalog)
         lasting = {change.new.version for change in kept.changes} - unused
         unused = unused - kept.versions_kept_for(lasting)
 

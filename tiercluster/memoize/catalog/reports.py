@@ -54,8 +54,8 @@ class Explanation:
         inputs: Everything that the call's result depends on, such as ``"function shop.load"`` or
             ``"file data/sales.csv"``. The files, variables and libraries that only a run shows are
             those of the stored result, and are missing if there is none.
-        keep_command: If the code or a library has changed, the shell command that declares this
-            change harmless, and makes the function's stored results hits again. Otherwise None.
+        keep_command: If a change of the code or a library can be kept, the shell command that
+            declares it harmless, below comments that show the change. Otherwise None.
     """
 
     function: str
@@ -123,7 +123,7 @@ class FunctionStats:
         used_network_without_ttl: True if its newest result has used the network, and never expires.
         compressed_bytes: The size of its results in a cluster that keeps any of them compressed;
             otherwise None.
-        kept_across: Names the changes across which `tiercluster keep` has kept stored results.
+        kept_across: Names all of its changes that `tiercluster keep` has accepted.
     """
 
     namespace: str
@@ -181,8 +181,6 @@ def _format_function(stats: FunctionStats, name: str) -> tuple[str, ...]:
         name += f" (runs uncached: {stats.uncached})"
     elif stats.used_network_without_ttl:
         name += f" ({NETWORK_NOTE})"
-    if stats.kept_across:
-        name += f" ({KEPT_NOTE} {', '.join(stats.kept_across)})"
 
     return (
         escape_unprintable(name),
@@ -192,6 +190,13 @@ def _format_function(stats: FunctionStats, name: str) -> tuple[str, ...]:
         f"{stats.hits:,}",
         format_duration(stats.saved_s),
     )
+
+
+def describe_kept_changes(rows: Iterable[CachedResult | FunctionStats]) -> list[str]:
+    """Return a line for each kept change, to stand below a table of functions."""
+    functions = [row for row in rows if isinstance(row, FunctionStats)]
+    names = dict.fromkeys(name for function in functions for name in function.kept_across)
+    return [escape_unprintable(f"Results are {KEPT_NOTE} {name}") for name in names]
 
 
 def _format_sizes(row: CachedResult | FunctionStats) -> str:
@@ -252,10 +257,13 @@ class Table[R: CachedResult | FunctionStats](list[R]):
                 for heading, cell, width in zip(self._headings, line, widths, strict=True)
             ]
             text_lines.append("  ".join(padded_cells).rstrip())
-        return "\n".join(text_lines)
+        return "\n".join(text_lines + describe_kept_changes(self))
 
     def _repr_html_(self) -> str:
-        return _html_table(self._headings, self._format_cells())
+        from html import escape  # noqa: PLC0415 - only notebooks need it
+
+        notes = "".join(f"<p>{escape(line)}</p>" for line in describe_kept_changes(self))
+        return _html_table(self._headings, self._format_cells()) + notes
 
 
 def _is_numeric(heading: str) -> bool:

@@ -14,7 +14,7 @@ from tiercluster.values.keys import (
 
 from .catalog import Catalog
 from .entries import code_version_in, in_batches, read_records, read_synthetic_records
-from .kept import name_of_change, read_kept_changes
+from .kept import read_kept_changes
 from .records import (
     NO_VERSION,
     Record,
@@ -66,7 +66,7 @@ def list_results(
         result = _describe_for_user(stored, current | kept_versions)
         if kept and result.is_current:
             changes = kept.find_after(stored.record.version, stored.record.stored_at)
-            names = tuple(name_of_change(catalog, change) for change in changes)
+            names = tuple(kept.name_of(change, catalog) for change in changes)
             result = replace(result, kept_across=names)
         results.append(result)
     return results

@@ -3,7 +3,7 @@
 bytecode       what a code object does, and which variables it uses; start here
 instructions   its instructions, in a form that is alike in all versions of Python
 variable_uses  what it does with one variable
-assignments    the statements that give a global its value
+definitions    the source of a module, split into the statements that bind each name
 strings        its strings and f-strings
 digests        its hash
 forwarding     whether a decorator's wrapper shifts the arguments

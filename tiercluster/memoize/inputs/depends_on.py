@@ -46,6 +46,7 @@ class DependsOn:
     Attributes:
         code: The listed functions, classes and modules whose code is hashed into the key.
         arguments: The cached function's parameters that the listed functions take.
+        varying: The symbols for the results of those functions.
     """
 
     def __init__(self, dependencies: Sequence[Dependency], parameters: Collection[str]) -> None:
@@ -70,6 +71,7 @@ class DependsOn:
             self._add(dependency, parameters)
 
         self.arguments = {name for getter in self._getters for name in getter.parameters}
+        self.varying = [getter.symbol for getter in self._getters if getter.parameters]
 
     def _add(self, dependency: Dependency, cached_parameters: Collection[str]) -> None:
         """Add one entry of ``depends_on``, according to its type."""

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from typing import Final
 
-from tiercluster.memoize.catalog.revisions import Dependency, DependencyKind, Upgrade
+from tiercluster.memoize.catalog.revisions import Dependency, DependencyKind, Revision, Upgrade
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.libraries import (
     PYTHON,
@@ -107,6 +107,24 @@ def read_version(dependency: Dependency, checker: InputChecker) -> str | None:
             return distribution_version(dependency.name) or None
         case DependencyKind.LIBRARY | DependencyKind.PICKLED:
             return library_version(dependency.name, dependency.origin).installed or None
+
+
+def find_upgrades(
+    revision: Revision, read_present: Callable[[Dependency], str | None]
+) -> tuple[Upgrade, ...]:
+    """Return the dependencies of a revision that now have other versions."""
+    upgrades = []
+    for dependency, old_version in revision.versions:
+        new_version = read_present(dependency)
+        if new_version is not None and new_version != old_version:
+            upgrades.append(Upgrade(dependency, old_version, new_version))
+    return tuple(sorted(upgrades, key=lambda each: (each.dependency.name, each.dependency.kind)))
+
+
+def source_files_in(versions: Iterable[tuple[Dependency, str]], checker: InputChecker) -> list[str]:
+    """Return the paths of the files of code among a revision's dependencies."""
+    files = [each for each, _ in versions if each.kind is DependencyKind.SOURCE]
+    return [os_path.abspath(checker.path_of(_as_input(each))) for each in files]
 
 
 def version_reader_for(

@@ -25,6 +25,14 @@ from .key_settings import KeySettings
 if TYPE_CHECKING:
     from tiercluster.memoize.inputs.watching import Watch
 
+_DECLARED = (
+    SymbolKind.URL,
+    SymbolKind.ENVIRONMENT_VARIABLE,
+    SymbolKind.PACKAGE_VERSION,
+    SymbolKind.FUNCTION_RESULT,
+    SymbolKind.SETTING,
+)
+
 
 class ExternalInputs:
     """Hashes the files, URLs and other dependencies in the keys of one cached function."""
@@ -37,10 +45,13 @@ class ExternalInputs:
 
     # --- environment variables, packages and functions, which are checked without blocking ------
 
-    def evaluate_dependencies(self, call: Call) -> dict[Symbol, bytes]:
+    def evaluate_dependencies(
+        self, call: Call, *, has_arguments: bool = True
+    ) -> dict[Symbol, bytes]:
         """Return the hashes of the environment variables, packages and functions in ``depends_on``.
 
-        Any paths that those functions return are added to the call's ``paths``.
+        Any paths that those functions return are added to the call's ``paths``. Unless the call
+        ``has_arguments``, the functions that take any are left out.
 
         Raises:
             NoKey: A function has returned a value that cannot be hashed.
@@ -51,7 +62,7 @@ class ExternalInputs:
 
         # The cached functions that this one calls may have a ``depends_on`` option too.
         for depends_on in _depends_on_options(call):
-            arguments = self._arguments_for(depends_on, call)
+            arguments = self._arguments_for(depends_on, call) if has_arguments else None
             for symbol, value in depends_on.values(arguments):
                 hasher = Hasher(labels, settings.tracking.hash_by, settings.checkout)
                 try:
@@ -119,6 +130,21 @@ class ExternalInputs:
         call.missing_paths = [
             path for path in paths if path not in file_digests and not os_path.isdir(path)
         ]
+
+    def fixed_inputs(self, call: Call) -> dict[Symbol, bytes]:
+        """Return those of a key's files, settings and dependencies that no argument has named."""
+        paths = [path for option in _depends_on_options(call) for path in option.paths()]
+        for code in call.reachable_code:
+            paths += code.files.paths - code.imports.source_files
+        file_symbols = set(map(self.file_symbol, paths))
+
+        varying = {symbol for option in _depends_on_options(call) for symbol in option.varying}
+        return {
+            symbol: digest
+            for symbol, digest in call.inputs.items()
+            if symbol in file_symbols
+            or (symbol.kind in _DECLARED and symbol.without_number() not in varying)
+        }
 
     def _collect_paths(self, call: Call) -> dict[str, bool]:
         """Return the paths in a call's key, each with whether to hash it even if it is a directory.

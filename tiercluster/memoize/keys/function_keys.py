@@ -34,7 +34,7 @@ from tiercluster.values.keys import Key, decode_text, encode_key, own_tag_of
 from .call import Call
 from .default_keys import DefaultKeys
 from .errors import NoKey
-from .key_settings import TAGS_LABEL, VERSION_LABEL, KeySettings
+from .key_settings import TAGS_LABEL, TTL_LABEL, VERSION_LABEL, KeySettings
 from .templates import KeyTemplate, TemplateBinder
 
 KeyMaker = str | Callable[..., Key] | None
@@ -70,6 +70,7 @@ class FunctionKeys:
         has_ttl: bool = False,
         watch: bool = True,
         caveats: Caveats | None = None,
+        prefix: str | None = None,
     ) -> None:
         """Check the decorator's options, and choose the kind of key.
 
@@ -84,6 +85,7 @@ class FunctionKeys:
             has_ttl: Whether the decorator sets a TTL.
             watch: Whether to record the files and variables that the function reads.
             caveats: The collector of the function's warnings, if it already has one.
+            prefix: The start of the keys, for the results from before the function was moved.
 
         Raises:
             TypeError: An option has the wrong type.
@@ -94,7 +96,7 @@ class FunctionKeys:
         self.home = home
         self._function = function
         self.name = _full_name(function)
-        self.prefix = _key_prefix(self.name, function, script_location=home.name)
+        self.prefix = prefix or _key_prefix(self.name, function, script_location=home.name)
         self.caveats = caveats or _create_caveats(self.name, function)
 
         option_digests = _hash_options(version, serializer, has_ttl, tags)
@@ -289,7 +291,7 @@ def _hash_options(
         "option serializer": digest_of(serializer),
         # Without these two, a result from before they were added would never expire, or could not
         # be invalidated by its tags.
-        "option ttl": digest_of(has_ttl),
+        TTL_LABEL: digest_of(has_ttl),
         TAGS_LABEL: digest_of(tag_templates),
     }
 

@@ -15,6 +15,7 @@ from .arguments import Parameters, checked_names
 
 VERSION_LABEL: Final = "option version"  # stands for ``version=`` in explanations
 TAGS_LABEL: Final = "option tags"
+TTL_LABEL: Final = "option ttl"
 
 
 def tracking_of(

@@ -2,31 +2,19 @@
 
 from __future__ import annotations
 
-import sys
-import time
-from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from copy import copy
-from dataclasses import replace
 from inspect import Parameter
-from itertools import islice
-from types import FunctionType, ModuleType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final
 
 from tiercluster.common.recent import Recent
-from tiercluster.memoize.catalog.revisions import Code, Hashes, PassedCode, Revision, Value
-from tiercluster.memoize.code.bytecode import analyze
+from tiercluster.memoize.catalog.revisions import Code, Hashes
 from tiercluster.memoize.code.digests import digest_of
-from tiercluster.memoize.code.libraries import read_or_empty
-from tiercluster.memoize.code.origins import file_of, globals_in, module_name
 from tiercluster.memoize.reach.findings import LibraryUse
-from tiercluster.memoize.reach.imports import split_at_loaded_module
 from tiercluster.memoize.reach.indexed_variables import symbols_of_items
 from tiercluster.memoize.reach.reach import Reach
-from tiercluster.memoize.reach.selections import format_chain
 from tiercluster.memoize.symbols import Symbol, SymbolKind
-from tiercluster.values.classes import module_of
 
 from .argument_hashes import argument_symbol
 from .call import Call, ItemKey, KeptKey
@@ -35,90 +23,12 @@ from .errors import NoKey
 from .key_settings import TAGS_LABEL
 from .library_inputs import DOCUMENTATION
 
-if TYPE_CHECKING:
-    from tiercluster.memoize.code.assignments import Assignments
-
 MAX_REMEMBERED_CODES: Final = 64
-MAX_VALUES: Final = 200  # in a revision; any other global that differs counts as edited
 NO_DEFAULT: Final = b""
-
-_CODE_TYPES = (FunctionType, ModuleType, type)
-
-
-class Variable(NamedTuple):
-    """A global or a class attribute that a call's code reads.
-
-    Attributes:
-        name: The global that holds the value, or the class.
-        lookups: What the code reads of the value, such as ``.model``, which its hash depends on.
-    """
-
-    digest: bytes
-    namespace: Mapping[str, Any]
-    name: str
-    lookups: list[str]
-
-    def hash_origin(self, assignments: Assignments) -> bytes:
-        return digest_of([assignments.hash_origin(self.namespace, self.name), self.lookups])[:8]
-
-
-class Description(NamedTuple):
-    """A call's revision without its versions, values and ``source``, which take file reads.
-
-    Attributes:
-        source_files: The files of the call's code; None if some code has no file.
-        variables: By label.
-    """
-
-    revision: Revision
-    source_files: list[str] | None
-    variables: Mapping[str, Variable]
-
-    def read_values(self) -> tuple[Value, ...]:
-        """Return the revision's ``values``. This parses files."""
-        from tiercluster.memoize.code.assignments import Assignments  # noqa: PLC0415
-
-        assignments = Assignments()
-        return tuple(
-            Value(label, variable.digest, variable.hash_origin(assignments))
-            for label, variable in self.variables.items()
-        )
-
-    def find_chosen_values(
-        self, earlier: Revision, history: Sequence[Revision], assignments: Assignments
-    ) -> dict[str, bytes]:
-        """Return the values that differed in an earlier revision because its run has chosen them.
-
-        That is so if nobody has edited the global since, or if the global has had several values
-        without an edit. Such a value may come from a command line, for example.
-        """
-        chosen = {}
-        for value in earlier.values:
-            variable = self.variables.get(value.label)
-            if variable is None or variable.digest == value.digest:
-                continue
-
-            # Look for a value that differs from either side, although it has the same origin.
-            present = Value(value.label, variable.digest, variable.hash_origin(assignments))
-            if any(
-                (other.label, other.origin) == (side.label, side.origin) and other != side
-                for revision in history
-                for other in revision.values
-                for side in (value, present)
-            ):
-                chosen[value.label] = value.digest
-        return chosen
-
-    def with_source(self) -> Revision:
-        """Return the revision with the hash of its files."""
-        if self.source_files is None:
-            return self.revision
-        digests = {digest_of(read_or_empty(path)) for path in self.source_files}
-        return replace(self.revision, source=digest_of(sorted(digests)))
 
 
 class RevisionKeys:
-    """Describes the code of one function's calls, and gives them the keys of earlier code."""
+    """Finds the code in one function's keys, and gives its calls the keys of earlier code."""
 
     def __init__(self, scheme: DefaultKeys) -> None:
         self._scheme = scheme
@@ -189,46 +99,6 @@ class RevisionKeys:
         }
         return digest_of([self._scheme.settings.option_digests[TAGS_LABEL], sorted(inherited)])
 
-    def describe(self, call: Call) -> Description:
-        """Return a call's revision, without the parts that take file reads."""
-        whole = call.shared_call or call
-        item_code = call.item_key.passed_code if call.item_key else {}
-        passed_code = [
-            *(_name_passed(*each, is_in_item=False) for each in sorted(whole.passed_code.items())),
-            *(_name_passed(*each, is_in_item=True) for each in sorted(item_code.items())),
-        ]
-
-        # Find the modules of all code and globals. A function knows its globals even if its module
-        # is a script that has since been replaced.
-        namespaces: list[Mapping[str, Any]] = []
-        for code in call.reachable_code:
-            namespaces += [function.__globals__ for function in code.definitions.functions]
-            modules = [sys.modules.get(module_of(cls)) for cls in code.definitions.classes]
-            for symbol in (*code.variables, *code.indexed_variables):
-                if symbol.kind is SymbolKind.GLOBAL:
-                    modules.append(split_at_loaded_module(symbol.name)[0])
-            namespaces += filter(None, map(globals_in, modules))
-
-        file_by_module = {module_name(namespace): file_of(namespace) for namespace in namespaces}
-        files = [file for file in file_by_module.values() if file is not None]
-        files += [path for code in call.reachable_code for path in code.imports.source_files]
-
-        now = time.time()
-        revision = Revision(
-            code=self.code_of(call),
-            versions=(),
-            values=(),
-            passed_code=tuple(passed_code),
-            argument_modules=tuple(sorted(call.modules)),
-            user_modules=tuple(sorted(file_by_module)),
-            source=None,
-            first_used_at=now,
-            used_at=now,
-        )
-        source_files = None if None in file_by_module.values() else files
-        namespace_by_module = {module_name(namespace): namespace for namespace in namespaces}
-        return Description(revision, source_files, _find_variables(call, namespace_by_module))
-
     def with_earlier_code(self, call: Call, kept_key: KeptKey) -> Call:
         """Return a copy of a call with the key that it would have had with the earlier code."""
         present, earlier = kept_key
@@ -297,7 +167,8 @@ class RevisionKeys:
         call.modules = argument_modules
         call.libraries = (LibraryUse(argument_modules, classes=frozenset()),)
         call.inputs = inputs | scheme.libraries.hash_inputs(call)
-        if any(code.imports.source_files for code in call.reachable_code):
+        if call.has_external_inputs:
+            call.inputs |= scheme.external.evaluate_dependencies(call, has_arguments=False)
             scheme.external.hash_files_and_urls(call)
         if not item_code:
             return call
@@ -327,49 +198,22 @@ def _with_values(code: Reach, values: Mapping[str, bytes]) -> Reach:
     return other
 
 
-def _find_variables(call: Call, namespaces: Mapping[str, Mapping[str, Any]]) -> dict[str, Variable]:
-    """Find the data that a call's code reads in those of these modules that have a file."""
-    lookups_by_name = defaultdict[str, set[str]](set)
-    for code in call.reachable_code:
-        for function in code.definitions.functions:
-            for use in analyze(function.__code__).uses:
-                if use.is_global:
-                    for name in (use.name, *use.attribute_path):
-                        lookups_by_name[name].add(format_chain(use.lookup_chain))
-
-    variables = {}
-    for code in call.reachable_code:
-        for symbol, digest in code.digests_by_symbol.items():
-            # A label such as "global shop.RATE" or "attribute shop.Order.RATE" names the module.
-            owner, _, name = symbol.name.rpartition(".")
-            if symbol.kind is SymbolKind.ATTRIBUTE:
-                owner, _, name = owner.rpartition(".")
-            elif symbol.kind is not SymbolKind.GLOBAL:
-                continue
-
-            namespace = namespaces.get(owner, {})
-            is_code = symbol.kind is SymbolKind.GLOBAL and type(namespace.get(name)) in _CODE_TYPES
-            if name.isidentifier() and file_of(namespace) and not is_code:
-                lookups = sorted(lookups_by_name[name])
-                variables[str(symbol)] = Variable(digest, namespace, name, lookups)
-    return dict(islice(variables.items(), MAX_VALUES))
-
-
-def _name_passed(symbol: Symbol, definition: Any, *, is_in_item: bool) -> PassedCode:
-    if isinstance(definition, ModuleType):
-        return PassedCode(str(symbol), module_name(globals_in(definition)), "", is_in_item)
-
-    qualname = str(getattr(definition, "__qualname__", "<unknown>"))
-    return PassedCode(str(symbol), str(module_of(definition)), qualname, is_in_item)
-
-
 def _translate(
     inputs: Mapping[Symbol, bytes], kept_key: KeptKey, present_code: Hashes, earlier_code: Hashes
 ) -> dict[str, bytes]:
     """Replace the code among a key's inputs by earlier code, and undo any renaming of the rest."""
     present, earlier = kept_key
-    earlier_labels = _pair_renamed(present.selections, earlier.selections)
-    earlier_labels |= _pair_renamed(_required_parameters(present), _required_parameters(earlier))
+
+    # A required parameter is identified by its position, as in the start of the key. `keep` refuses
+    # a change in which that is ambiguous. A label that both sides have always stands for itself.
+    earlier_labels: dict[str, str] = {}
+    for ours, theirs in (
+        (_required_parameters(present), _required_parameters(earlier)),
+        (present.selections, earlier.selections),
+    ):
+        for our_label, their_label in zip(ours, theirs, strict=False):
+            if our_label not in theirs and their_label not in ours:
+                earlier_labels[our_label] = their_label
 
     code_labels = dict(present_code)
     other_inputs = {
@@ -383,10 +227,3 @@ def _translate(
 
 def _required_parameters(code: Code) -> tuple[str, ...]:
     return tuple(label for label, default in code.parameters if default == NO_DEFAULT)
-
-
-def _pair_renamed(present: tuple[str, ...], earlier: tuple[str, ...]) -> dict[str, str]:
-    """Map the labels that only the present code has to those that only the earlier code has."""
-    added = [label for label in present if label not in earlier]
-    removed = [label for label in earlier if label not in present]
-    return dict(zip(added, removed, strict=True)) if len(added) == len(removed) else {}

@@ -65,7 +65,7 @@ _ANNOUNCED = (Kind.LIBRARY, Kind.PICKLED, Kind.SECRET, Kind.SECRET_IN_FILE)
 _FALLBACK_KEY = secrets.token_bytes()  # the signing key if none can be kept on the disk
 
 
-class _Changes(NamedTuple):
+class Changes(NamedTuple):
     """The inputs because of which a stored result cannot be used.
 
     Attributes:
@@ -119,7 +119,12 @@ class Trust:
         self._generators_by_call = Recent[bytes, list[str]](MAX_REMEMBERED_CALLS)
         # For each key that has recently missed because of a changed library or secret, that change.
         # The user is warned about it before the function runs.
-        self._changes_to_announce = Recent[bytes, _Changes | None](MAX_REMEMBERED_CALLS)
+        self._changes_to_announce = Recent[bytes, Changes | None](MAX_REMEMBERED_CALLS)
+
+    @property
+    def key_prefix(self) -> bytes:
+        """The start of an encoded key, which a `Call.key` lacks."""
+        return self._api.space.prefix
 
     def needs_signature(self, data: bytes) -> bool:
         """Return whether `sign` ties this serialized trace to the key of one call.
@@ -213,7 +218,7 @@ class Trust:
         ``signed_trace`` lists the inputs that the result depends on, and ends with a signature.
         Preparing means repeating some side effects of the original run.
         """
-        # The signature is verified later, by `_find_changes`.
+        # The signature is verified later, by `find_changes`.
         trace = unpack_trace(signed_trace[:-SIGNATURE_BYTES])
         if trace is None:
             return False  # it is malformed
@@ -271,7 +276,7 @@ class Trust:
 
     def _find_changes_without_blocking(
         self, encoded_key: bytes, signed_trace: bytes, trace: Trace
-    ) -> Procedure[_Changes]:
+    ) -> Procedure[Changes]:
         """Return the inputs of a stored result that have changed, or that are unsafe to check.
 
         ``trace`` lists those inputs. ``signed_trace`` is the same list as stored, with its
@@ -279,10 +284,10 @@ class Trust:
         """
         call = self._find_call(encoded_key)
         if call is None:  # We cannot tell what is safe to check, so report everything as changed.
-            return _Changes((*trace.inputs, *trace.libraries.used))
+            return Changes((*trace.inputs, *trace.libraries.used))
 
-        find_changes = partial(self._find_changes, call, signed_trace, trace)
-        changes: _Changes
+        find_changes = partial(self.find_changes, call, signed_trace, trace, self.kept_changes)
+        changes: Changes
         reads_files = any(recorded.kind in ON_DISK for recorded in trace.inputs)
         if reads_files:
             # Hand the file reads to the caller, so that they do not block an event loop.
@@ -341,7 +346,7 @@ class Trust:
             data: The result's trace as it is stored, with its signature.
             trace: The same trace, parsed.
         """
-        changes = self._find_changes(call, data, trace)
+        changes = self.find_changes(call, data, trace, self.kept_changes)
         if changes.are_forbidden:
             reason = (
                 "not checked, because the result was stored by someone who does not share "
@@ -352,14 +357,19 @@ class Trust:
         descriptions = [recorded.change for recorded in changes.inputs]
         return list(dict.fromkeys(descriptions))  # without duplicates
 
-    def _find_changes(self, call: Call, signed_trace: bytes, trace: Trace) -> _Changes:
-        """Compare the inputs of a stored result with their current states. This may read files."""
+    def find_changes(
+        self, call: Call, signed_trace: bytes, trace: Trace, kept: KeptChanges
+    ) -> Changes:
+        """Compare the inputs of a stored result with their current states. This may read files.
+
+        The upgrades in the ``kept`` changes are not reported.
+        """
         # A stranger could list any of our files in a trace, and learn about it from whether we get
         # a hit. So without a trusted signature, check only what our own call refers to.
         if trace.inputs and not self._has_trusted_signature(call, signed_trace):
             forbidden = self._find_forbidden_input(call, trace.inputs)
             if forbidden is not None:
-                return _Changes([forbidden], are_forbidden=True)
+                return Changes([forbidden], are_forbidden=True)
 
         started_at = cpu_time()
         changed = self._keys.scheme.input_checker_for(call).find_changed(trace.inputs)
@@ -373,17 +383,17 @@ class Trust:
             self._generators_by_call.put(without_variant(encode_key(call.key)), names)
 
         changed += self.libraries.find_changed_for(trace.libraries, call)
-        if self.kept_changes.has_upgrades and self._revision_keys is not None:
+        if kept.has_upgrades and self._revision_keys is not None:
             present = self._revision_keys.code_of(call)
             earlier = call.kept_key.earlier if call.kept_key else present
-            paths = self.kept_changes.ancestors_of(present).get(earlier, ())
+            paths = kept.ancestors_of(present).get(earlier, ())
 
             own_trace = replace(
                 trace, libraries=select_libraries(trace.libraries, call.library_packages)
             )
             checker = self._keys.scheme.input_checker
-            return _Changes(drop_kept_upgrades(changed, own_trace, paths, checker))
-        return _Changes(changed)
+            return Changes(drop_kept_upgrades(changed, own_trace, paths, checker))
+        return Changes(changed)
 
     def _find_forbidden_input(self, call: Call, inputs: Sequence[Input]) -> Input | None:
         """Return the first input that is unsafe to check for an untrusted writer, or None.
@@ -470,7 +480,7 @@ def _is_older_than(limit_s: float, stored_ttl_s: float | None, remaining_s: floa
     return stored_ttl_s - remaining_s > limit_s
 
 
-def _describe_changes(changes: _Changes) -> Refusal:
+def _describe_changes(changes: Changes) -> Refusal:
     """Describe why a result is computed again, although its code and its data are unchanged."""
     if changes.are_forbidden:
         remedy = f"To share such results, set {VARIABLE} to a secret that you both have"

@@ -348,6 +348,7 @@ class Findings:
     Attributes:
         digests_by_symbol: The hash of each definition and variable. These go into the key.
         variables: Further details of the variables among the symbols.
+        variable_refs: Where those variables are, except for the globals of large packages.
         variable_values: The means to read those of the variables that hold objects.
         indexed_variables: The variables of which each call's arguments select a part.
         summarized_globals: The globals of large packages, including those that were found earlier.
@@ -373,6 +374,7 @@ class Findings:
 
         # Further details of the variables.
         self.variables: dict[Symbol, HashedVariable] = {}
+        self.variable_refs: dict[Symbol, VariableRef] = {}
         self.variable_values: dict[Symbol, VariableValues] = {}  # how to read them again
         self.indexed_variables: dict[Symbol, IndexedVariable] = {}  # as in ``rates[country]``
         self.summarized_globals: set[Symbol] = set()  # of large packages, hashed only roughly

@@ -179,6 +179,7 @@ class PackageSources:
 
     Attributes:
         digest: The hash of its Python files, which is the same in every checkout.
+        paths: Those files.
         always_loaded_modules: Those that are loaded whichever functions were called: those that
             the package imports at once, those that other code imports, and modules of settings.
         on_demand_modules: The package's other modules, whether or not they are loaded.
@@ -230,6 +231,7 @@ class PackageSources:
             (file.relative_path, self._hash_file(file.path, specs.get(file.path))) for file in files
         ]
         self.digest = digest_of(sorted(digests))
+        self.paths = [file.path for file in files]
 
         self._scan_other_code(modules)
         self._classify_modules(list(namespaces), files)

@@ -133,6 +133,7 @@ class VariableCollector:
         # Hash these parts, unless they or the whole variable are already in the key.
         if self._hashed_chains.get(symbol) not in (lookup_chains, WHOLE):
             self._hashed_chains[symbol] = lookup_chains
+            self._findings.variable_refs[symbol] = variable
             hash_variable = partial(self._hash_parts, symbol, variable, lookup_chains)
             self.hash_and_record(symbol, hash_variable, variable.context)
 
