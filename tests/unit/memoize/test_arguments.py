@@ -247,7 +247,7 @@ def test_the_switches(cache: Client, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv("TIERCLUSTER_CACHED", mode)
         assert following() == expected
     monkeypatch.setenv("TIERCLUSTER_CACHED", "of")
-    with pytest.raises(ValueError, match="'on', 'off', 'refresh' or 'strict'"):
+    with pytest.raises(ValueError, match="'on', 'off', 'refresh', 'strict' or 'guard'"):
         following()
 
 

@@ -244,8 +244,7 @@ def test_a_value_that_is_set_at_run_time_is_no_part_of_a_change(
     assert len(keep(load(2))) == 2
     assert [load(2, rate=rate)() for rate in (10, 20, None)] == [(10, 1), (20, 1), (1, 2)]
 
-    keep(load(2, default=3))
-    assert load(2, default=3)() == (3, 2)
+    assert load(2, rate=30)() == (30, 2)
 
 
 def test_an_edit_of_a_constant_in_another_module_can_be_kept(project: Project) -> None:

@@ -226,6 +226,8 @@ class Announcements:
 
     def offer(self, call: Call, bases: Bases) -> Procedure[list[str]]:
         """Return the lines that show a change that can be kept, and end with the command for it."""
+        if not self._find_earlier(call).revisions:  # Only data has changed.
+            return []
         report = yield from Review(self._subject, bases, call=call, effort=ESTIMATE).run()
         verdict = next((each for each in report.verdicts if each.keepable_change), None)
         if verdict is None or verdict.change is None or verdict.moved_from is not None:

@@ -18,6 +18,7 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.recent import Recent
 from tiercluster.common.threads import fork_lock
 from tiercluster.errors import TierclusterError
+from tiercluster.memoize.bugs import tolerating_bugs
 from tiercluster.memoize.catalog.catalog import (
     LAST_USE_TTL_S,
     MAX_WRITE_S,
@@ -198,7 +199,9 @@ class FunctionHistory:
         source = self._sources.get(description.code)
         if source is None or source.loaded is None:
             files_digest = description.hash_whole_files()
-            loaded = read_source(description.all_code, self._scheme.settings)
+            loaded = None
+            with tolerating_bugs(self._scheme.settings.caveats):  # The result is still stored.
+                loaded = read_source(description.all_code, self._scheme.settings)
             source = _ReadSource(loaded, files_digest)
             self._sources.put(description.code, source)
         return source

@@ -110,7 +110,8 @@ class Literals:
             return self._is_literal_in_closure(ref, value)
 
         # What remains are the links between code, such as the function that a decorator wraps.
-        if issubclass(type(owner), Tracked) and not ref.name:
+        is_of_callee = issubclass(type(owner), Tracked) and not ref.name
+        if is_of_callee and type(value) is tuple and value[0] is owner.__wrapped__:
             _function, bound_arguments, _key, version, *_ = value
             return not bound_arguments and version is None
         return _is_code(value) and (not ref.name or ref.name == "__wrapped__" or owner is value)

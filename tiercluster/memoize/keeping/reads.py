@@ -17,7 +17,9 @@ from typing import Final
 from tiercluster.memoize.code.definitions import (
     DEFINING_NODES,
     FUNCTION_NODES,
+    WHOLE_FILE,
     Source,
+    hash_definitions,
     is_message,
     last_name,
     parse_statements,
@@ -68,8 +70,11 @@ class _Reads:
         for node in nodes:
             self._note_assignment(node, calls_by_name)
 
+        self._naming = defaultdict[str, list[ast.AST]](list)  # the expressions, for both kinds
         for node in nodes:
             self._note_read(node)
+        for kind, expressions in self._naming.items():
+            self.names[kind] = self._constants_behind(expressions)
 
     def _note_assignment(self, node: ast.AST, calls_by_name: dict[str, list[ast.Call]]) -> None:
         targets: list[ast.expr] = []
@@ -114,11 +119,11 @@ class _Reads:
             case ast.Name() | ast.Attribute() if _READS_VARIABLE.fullmatch(self._name_of(node)):
                 self.counts[VARIABLE] += 1
             case ast.Subscript(value=owner) if _READS_VARIABLE.fullmatch(self._name_of(owner)):
-                self.names[VARIABLE] |= self._constants_behind([node.slice])
+                self._naming[VARIABLE] += [node.slice]
             case ast.Compare(comparators=[owner]) if _READS_VARIABLE.fullmatch(
                 self._name_of(owner)
             ):
-                self.names[VARIABLE] |= self._constants_behind([node.left])
+                self._naming[VARIABLE] += [node.left]
             case ast.Call(func=function):
                 name = self._name_of(function)
                 owners = [function.value] if isinstance(function, ast.Attribute) else []
@@ -127,12 +132,12 @@ class _Reads:
                 arguments: list[ast.AST] = [*node.args[:1], *keywords]
 
                 if _READS_VARIABLE.fullmatch(name) or _READS_VARIABLE.fullmatch(owner_name):
-                    self.names[VARIABLE] |= self._constants_behind(arguments)
+                    self._naming[VARIABLE] += arguments
                 elif _READS_FILE.fullmatch(name) and name not in self._own_names:
                     if name == "load" and owner_name in _TAKE_OPEN_FILES:
                         return
                     self.counts[FILE] += 1
-                    self.names[FILE] |= self._constants_behind([*owners, *arguments])
+                    self._naming[FILE] += [*owners, *arguments]
 
     def _name_of(self, expression: ast.expr) -> str:
         name = last_name(expression)
@@ -141,15 +146,20 @@ class _Reads:
     def _constants_behind(self, expressions: list[ast.AST]) -> set[str]:
         constants = set()
         followed = set[str]()
+        visited = set[ast.AST]()
         unread = list(expressions)
         while unread:
-            for node in ast.walk(unread.pop()):
-                match node:
-                    case ast.Constant(value=str() | int() as value) if type(value) is not bool:
-                        constants.add(str(value))
-                    case ast.Name(id=name) | ast.Attribute(attr=name) if name not in followed:
-                        followed.add(name)
-                        unread += self._expressions_by_name.get(name, ())
+            node = unread.pop()
+            if node in visited:
+                continue
+            visited.add(node)
+            unread += ast.iter_child_nodes(node)
+            match node:
+                case ast.Constant(value=str() | int() as value) if type(value) is not bool:
+                    constants.add(str(value))
+                case ast.Name(id=name) | ast.Attribute(attr=name) if name not in followed:
+                    followed.add(name)
+                    unread += self._expressions_by_name.get(name, ())
         return constants
 
 
@@ -165,12 +175,20 @@ class _LocateFile(ast.NodeTransformer):
 
 def find_new_reads(old_source: Source, new_source: Source, checkout: str) -> list[str]:
     """Describe each read that only the new source has, as in "a file ('rates.txt')"."""
-    old = _Reads(old_source)
+    # A large package has many files, most of which are the same and have nothing to do with it.
+    same_paths = {
+        path
+        for path, definitions in new_source.items()
+        if WHOLE_FILE in definitions
+        and hash_definitions(definitions) == hash_definitions(old_source.get(path, {}))
+    }
+    new_source = {path: each for path, each in new_source.items() if path not in same_paths}
+    old = _Reads({path: each for path, each in old_source.items() if path not in same_paths})
     new = _Reads(new_source)
 
     # Any library may be given a name, so look at the new strings that name something here, too.
+    folders = {checkout, "", *(os.path.join(checkout, os.path.dirname(p)) for p in new_source)}
     for text in new.strings - old.strings:
-        folders = [checkout, "", *(os.path.join(checkout, os.path.dirname(p)) for p in new_source)]
         paths = [os.path.join(folder, text) for folder in folders]
         is_named_like_a_folder = "/" in text and text.strip("./") != ""
         if any(map(os.path.exists if is_named_like_a_folder else os.path.isfile, paths)):

@@ -391,7 +391,7 @@ class Review:
         if any(path.issuperset(upgrades) for path in paths):
             change = None
         tally = yield from self._examine(call, present.code, before, change)
-        if change is None:
+        if change is None or not tally.loss.results:
             return Verdict(subject, old, present, None, (), tally, (), ())
 
         sides = Side(before, old.source), Side(present, loaded.source)
