@@ -22,11 +22,13 @@ from tiercluster.common.threads import fork_lock
 from tiercluster.common.units import short_time
 from tiercluster.errors import (
     DeadlineExceeded,
+    ErrorCause,
     NoQuorum,
     ProtocolError,
     TierclusterError,
     Unauthorized,
     Unavailable,
+    cause_of,
     public_name,
 )
 from tiercluster.operations.interface import ClientClosed, NotKept, Overloaded, PartGone, Stalled
@@ -45,10 +47,17 @@ STORE_TRIES: Final = 3
 # A failure is no evidence of an outage if the request had less than this share of the timeout.
 MIN_TIMEOUT_SHARE: Final = 0.5
 
-# The errors that indicate an outage. Others, such as a value that cannot be encoded, do not.
-OUTAGE_ERRORS: Final = (Unavailable, DeadlineExceeded, Unauthorized, ProtocolError)
-
 _log = logging.getLogger("tiercluster")
+
+
+def is_outage(error: TierclusterError) -> bool:
+    """Return whether an error shows that the store cannot be used at all.
+
+    A prompt refusal by a working store does not, and neither does a value that cannot be encoded.
+    """
+    if isinstance(error, Overloaded | NotKept | PartGone) or cause_of(error) is ErrorCause.NO_ROOM:
+        return False
+    return isinstance(error, Unavailable | DeadlineExceeded | Unauthorized | ProtocolError)
 
 
 @dataclass(slots=True)
@@ -128,12 +137,10 @@ class CircuitBreaker:
 
         try:
             return (yield operation)
-        except OUTAGE_ERRORS as error:
+        except TierclusterError as error:
             # If the request was for one specific node, the caller may have others to ask.
             is_for_one_node = operation.node is not None
-            # These are prompt answers of a working store, so bypassing it would save no time.
-            is_answer = isinstance(error, Overloaded | NotKept | PartGone)
-            if has_enough_time and not is_for_one_node and not is_answer:
+            if is_outage(error) and has_enough_time and not is_for_one_node:
                 self.trip(error, sent_at)
             raise
 
@@ -236,7 +243,8 @@ class CircuitBreaker:
             try:
                 yield from result.store()
             except TierclusterError as error:
-                if isinstance(error, OUTAGE_ERRORS) and result.tries < STORE_TRIES:
+                may_pass = is_outage(error) or isinstance(error, Overloaded)
+                if may_pass and result.tries < STORE_TRIES:
                     raise
 
         with fork_lock():

@@ -16,7 +16,7 @@ from tiercluster.errors import (
     with_cause,
 )
 
-from .circuit_breaker import OUTAGE_ERRORS, CircuitBreaker
+from .circuit_breaker import CircuitBreaker, is_outage
 from .unconfirmed import Unconfirmed
 
 QUIET_S = 10.0  # a burst of errors ends after this long without one
@@ -78,7 +78,7 @@ class Swallowed:
             self._last_seen_at[subject, error_name] = now
 
         is_repetition = last_seen_at is not None and now - last_seen_at < QUIET_S
-        is_known_outage = self.circuit_breaker.is_open and isinstance(error, OUTAGE_ERRORS)
+        is_known_outage = self.circuit_breaker.is_open and is_outage(error)
         if not is_repetition and not is_known_outage:
             _log_swallowed_error(error, consequence, subject)
 

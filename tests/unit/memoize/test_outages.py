@@ -14,6 +14,7 @@ from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.memoize.catalog.entries import ShortGetOp
+from tiercluster.operations.interface import NotKept
 from tiercluster.operations.operations import (
     DeleteOp,
     FillOp,
@@ -28,7 +29,7 @@ from tiercluster.operations.steps import Compute, Pause, Procedure
 from tiercluster.procedures import circuit_breaker
 from tiercluster.procedures.api import Api
 from tiercluster.procedures.circuit_breaker import STORE_TRIES, CircuitBreaker
-from tiercluster.procedures.failures import Swallowed
+from tiercluster.procedures.failures import Swallowed, no_room_error
 from tiercluster.procedures.unconfirmed import Unconfirmed
 from tiercluster.values.encodings import COSTLY_S
 
@@ -257,3 +258,27 @@ def test_the_lock_stays_until_a_kept_result_is_stored(memory: Memory) -> None:
     memory.run(job.api.locks.maintain())
     assert job.stored() == [0]
     assert not memory.locks
+
+
+# --- refusals by a working cluster ----------------------------------------------------------------
+
+
+@pytest.mark.parametrize("refusal", [NotKept("the disks are full"), no_room_error()])
+def test_a_kept_result_that_finds_no_room_does_not_prolong_the_outage(
+    memory: Memory, refusal: Unavailable
+) -> None:
+    job = Job(memory)
+    job.into_an_outage()
+    memory.fails[FillOp] = refusal
+    job.probe()
+    assert not job.api.circuit_breaker.is_open
+    assert not job.api.circuit_breaker.deferred
+
+
+def test_a_refusal_is_logged_even_during_an_outage(
+    memory: Memory, caplog: pytest.LogCaptureFixture
+) -> None:
+    job = Job(memory)
+    job.into_an_outage()
+    job.api.swallowed.note(NotKept("the disks are full"))
+    assert "the disks are full" in caplog.messages[-1]

@@ -30,7 +30,7 @@ from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import draft_of
 from tiercluster.operations.steps import Procedure
 from tiercluster.procedures.api import Api
-from tiercluster.procedures.circuit_breaker import OUTAGE_ERRORS
+from tiercluster.procedures.circuit_breaker import is_outage
 from tiercluster.procedures.error_policy import NOT_CACHED
 from tiercluster.values.encodings import COSTLY_S
 from tiercluster.values.envelopes import Large, Metadata, Tokens
@@ -129,7 +129,7 @@ class StoreContext:
         """Report why a run's result cannot be stored, also in listings, and return the reason."""
         if isinstance(error, NoKey):
             yield from self.explainer.catalog.record_uncached_call(error.brief)
-        elif not isinstance(error, OUTAGE_ERRORS):
+        elif not is_outage(error):
             # The message may name a file, and so a part of an argument.
             may_show = self.has_previews or isinstance(error, ChangedArgument)
             brief = str(error) if may_show else SEE_THE_LOG
@@ -657,7 +657,6 @@ class CacheFill:
         Returns:
             The outcome of each affected result, by the index of its call.
         """
-        is_outage = isinstance(error, OUTAGE_ERRORS)
         outcomes = {}
         for write in writes:
             # A request can go to several nodes. If this result's node did answer, its claim has
@@ -666,7 +665,7 @@ class CacheFill:
                 continue
 
             value = results[write.call_index].value
-            if is_outage and writer.defer(write, on_done=self._lock_state.give_up):
+            if is_outage(error) and writer.defer(write, on_done=self._lock_state.give_up):
                 outcomes[write.call_index] = Outcome(value, Status.DEFERRED)
             else:
                 outcomes[write.call_index] = self._context.report_not_stored(value, error)
