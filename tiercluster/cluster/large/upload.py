@@ -337,7 +337,10 @@ class Upload:
         """Get the cluster map on the first call, and check that the disks can hold the value."""
         if self._disks is None:
             self._renewed_at = monotonic()
-            map_request = MapOp(unless_owner_of=self._key)
+
+            # The map of an idle client may show a disk as down that is back. A value that fits an
+            # entry is stored anyway, but any other would be refused without asking a node.
+            map_request = MapOp(unless_owner_of=self._key if self._can_store_inline else b"")
             map_request.is_transfer = True
             yield map_request
 

@@ -32,7 +32,8 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     Via,
 )
-from tiercluster.cluster.session.operations import kind_of
+from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.session.operations import MapOp, kind_of
 from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable, ValueTooLarge
 from tiercluster.node.common import tasks
 from tiercluster.node.common.cold_messages import MAX_TRANSFERS
@@ -50,6 +51,7 @@ from tiercluster.operations.operations import GetOp, Operation
 from tiercluster.operations.parts import Manifest, Part, read_part
 from tiercluster.operations.steps import CpuWork, Pause, Procedure, intercepted, with_deadline
 from tiercluster.procedures import files, scans
+from tiercluster.tiermap import apply
 from tiercluster.values.encodings import ENVELOPE, MANIFEST, RAW
 from tiercluster.values.envelopes import NO_METADATA, Metadata, in_envelope
 
@@ -63,6 +65,19 @@ def test_parts_are_on_the_disks_of_all_nodes_and_never_in_memory(three: Nodes) -
         assert three.get("k") == value(1)
     assert all(status.tier("cold").entries for status in three.statuses())
     assert (three.held("hot"), three.held("warm"), three.held()) == (2, 0, 2 * PARTS)
+
+
+def test_a_value_is_not_refused_because_an_old_map_shows_the_disk_as_down(make: Make) -> None:
+    one = make(1, 1)
+    old_router = Router(apply(one.cluster.state, failed("n1/cold")).map)
+
+    def answer_from_old_map(request: MapOp) -> Procedure[None]:
+        yield request
+        if request.unless_owner_of:  # A connected client then asks nobody.
+            request.router = old_router
+
+    assert one.run(intercepted(one.api.set("k", value(1), None), MapOp, answer_from_old_map))
+    assert one.get("k") == value(1)
 
 
 ENDS: dict[str, Callable[[Nodes], object]] = {
