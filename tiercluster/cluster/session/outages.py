@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import inf
 
 PROBE_EVERY_S = 1.0
 PROBE_S = 0.6  # a little longer than the pause between two attempts to connect
@@ -35,6 +36,14 @@ class Outages:
 
     def __init__(self) -> None:
         self.current: dict[str, _Outage] = {}
+        self._announced_until = -inf
+
+    def begin_announced_wait(self, now: float, deadline: float) -> bool:
+        """Return whether to tell the user of a wait until ``deadline``: one at a time is enough."""
+        if now < self._announced_until:
+            return False
+        self._announced_until = deadline
+        return True
 
     def note(self, node: str, now: float) -> None:
         """Record that a call could not reach the member ``node``, and schedule the next probe."""

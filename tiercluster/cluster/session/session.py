@@ -12,6 +12,7 @@ wait on the sockets in its own way: `SharedSession` does, and so does `event_loo
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 from collections import Counter
@@ -78,6 +79,9 @@ KEPT_S = 10.0
 SLOWEST_BYTES_PER_S = 64_000
 _ONLY_KEY: KeyIndices = (0,)  # the subset of an operation that has a single key
 _MIN_STEP_INTERVAL_S = 0.0005  # between two timed checks of all waiting calls
+SILENT_WAIT_S = 3.0  # longer than a failover; a call that goes on waiting after this says why
+
+_log = logging.getLogger("tiercluster")
 
 
 class Session:
@@ -796,11 +800,32 @@ class Session:
                 if not self._send(attempt, subcall, now):  # The link is full, so try again soon.
                     self._step_at = min(self._step_at, now + STEP_S)
             self._step_at = min(self._step_at, attempt.wake_at(now))
+            if waits_for_restart and not attempt.is_done:
+                self._warn_of_long_wait(attempt, now)
 
         # Remember who was unreachable, so that later calls can fail fast.
         if attempt.error is not None:
             for node in members.disconnected_members(attempt):
                 self._outages.note(node, now)
+
+    def _warn_of_long_wait(self, attempt: Attempt, now: float) -> None:
+        """Say why a call keeps waiting for a lost connection, since that may look like a hang."""
+        warn_at = attempt.began + SILENT_WAIT_S
+        if now < warn_at:
+            self._step_at = min(self._step_at, warn_at)
+            return
+
+        # A client without a map has never been connected, and soon gives up with an error.
+        remaining_s = attempt.deadline - now
+        if self.feed.router is None or remaining_s < 1:
+            return
+        disconnected = self.members.disconnected_members(attempt)
+        if disconnected and self._outages.begin_announced_wait(now, attempt.deadline):
+            _log.warning(
+                "the connection to the cache is lost: %s. Waiting up to %.0f s for it to return",
+                self.members.unreachable_error(disconnected),
+                remaining_s,
+            )
 
     def _outage_error(self, attempt: Attempt, now: float) -> TierclusterError | None:
         """Return an error to fail fast with if all members that the call needs are in an outage.
