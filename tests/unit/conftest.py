@@ -10,10 +10,13 @@ from tiercluster.memoize.calls import (
     cached_calls,
     call_loader,
     flights,
+    get_or_set,
+    inheritance,
     result_writer,
+    results,
     single_flight,
 )
-from tiercluster.procedures import api, circuit_breaker, failures, locks
+from tiercluster.procedures import api, circuit_breaker, failures, locks, unstored, witnesses
 
 
 class ForgetfulDict(dict):
@@ -38,6 +41,11 @@ def memory(monkeypatch: pytest.MonkeyPatch) -> Memory:
         call_loader,
         single_flight,
         locks,
+        get_or_set,
+        inheritance,
+        results,
+        unstored,
+        witnesses,
     ):
         monkeypatch.setattr(module, "monotonic", lambda: made.now)
     monkeypatch.setattr(chance, "random", lambda: 0.5)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import logging
 import math
+import sys
 import threading
 import time
 import weakref
@@ -26,7 +27,7 @@ from tiercluster.operations.operations import Operation
 from tiercluster.operations.options import Options
 from tiercluster.operations.steps import Compute, Pause, Procedure, Step, run, with_deadline
 from tiercluster.platforms.portable import system
-from tiercluster.procedures.circuit_breaker import CircuitBreaker
+from tiercluster.procedures.circuit_breaker import CircuitBreaker, DeferredResults
 from tiercluster.procedures.locks import MAX_SLACK_S, RENEW_S, ROUND_S, LockRegistry
 from tiercluster.procedures.unconfirmed import Unconfirmed
 from tiercluster.values.keys import Space
@@ -43,12 +44,15 @@ HIT_REPORT_INTERVAL_S = 2.0
 FINAL_REPORT_TIMEOUT_S = 1.0  # for the report when a client is closed, or the program ends
 
 # A closing client waits for results that are not stored yet, for this fraction of the time that
-# they took to compute.
+# they took to compute, and within these bounds. It never waits longer than they took.
 QUEUED_RESULTS_WAIT_FRACTION = 0.1
+MIN_QUEUED_RESULTS_WAIT_S = 2.0  # enough to connect, and so to find out that the cache is back
 MAX_QUEUED_RESULTS_WAIT_S = 10.0
 
 EVENTS_POLL_INTERVAL_S = 0.25  # between checks whether to stop following events
 EVENTS_RETRY_DELAY_S = 1.0  # after a failure to fetch events
+
+_STILL_DOWN = "the cache was still down when the client was closed or the program ended"
 
 _log = logging.getLogger("tiercluster")
 
@@ -212,7 +216,11 @@ class Prober(CircuitBreaker):
     """
 
     def __init__(self, options: Options) -> None:
-        super().__init__(options.timeout if options.computes_on_error else None)
+        # A local cache seldom fails for a while, and its scripts should not wait for more writes.
+        super().__init__(
+            options.timeout if options.computes_on_error else None,
+            uses_witnesses=options.store.directory is None,
+        )
         self._store = options.store
         self._space = Space(options.namespace)
         self._probe_timeout_s = max(options.timeout, MIN_TIMEOUT_S)
@@ -227,24 +235,51 @@ class Prober(CircuitBreaker):
             with suppress(RuntimeError):  # no thread can be started; the next call tries again
                 self._thread.start(self._has_work, self._attempt_recovery)
 
+    def defer(self, results: DeferredResults) -> bool:
+        is_queued = super().defer(results)
+
+        # A `multiprocessing.Pool` kills its workers, which then have no chance to warn.
+        multiprocessing = sys.modules.get("multiprocessing")
+        may_be_killed = multiprocessing is not None and multiprocessing.current_process().daemon
+        if is_queued and may_be_killed:
+            reason = "the cache is down, and this worker process may be ended before it is back"
+            self.unstored.report(
+                results.function, reason, cost_s=results.cost_s, count=results.count
+            )
+        return is_queued
+
     def request_stop(self) -> None:
         """Tell the thread to end. This does not block, so a finalizer may call it."""
         self._is_closed = True
         self._wakeups.put(None)
 
     def wait_for_queued_results(self) -> Procedure[None]:
-        """Before shutting down, give the thread time to store the results queued during an outage.
+        """Before shutting down, try to store the results queued in an outage, and warn of the rest.
 
-        The wait is limited to a fraction of the time that the results took to compute, so that an
-        outage cannot make the job much longer.
+        Unless the cache is back, the wait is limited to a fraction of the time that the results
+        took to compute, so that an outage cannot make the job much longer.
         """
-        queued_results = self.deferred.copy()  # the thread removes results while we iterate
-        compute_time_s = sum(result.cost_s for result in queued_results)
-        wait_s = min(QUEUED_RESULTS_WAIT_FRACTION * compute_time_s, MAX_QUEUED_RESULTS_WAIT_S)
+        if not self.deferred:
+            return
 
-        deadline = monotonic() + wait_s
-        while self.deferred and self._has_work() and monotonic() < deadline:
-            yield Pause(POLL_INTERVAL_S)
+        queued_results = self.deferred.copy()  # the thread removes results while we iterate
+        compute_time_s = sum(results.cost_s for results in queued_results)
+        wait_s = max(QUEUED_RESULTS_WAIT_FRACTION * compute_time_s, MIN_QUEUED_RESULTS_WAIT_S)
+        wait_s = min(wait_s, MAX_QUEUED_RESULTS_WAIT_S, compute_time_s)
+
+        # The next probe may be seconds away, although the cache is back already.
+        self._wakeups.put(None)
+        began_at = monotonic()
+        try:
+            while self.deferred and self._has_work():
+                allowed_s = (
+                    max(compute_time_s, self._probe_timeout_s) if self.is_storing else wait_s
+                )
+                if monotonic() >= began_at + allowed_s:
+                    break
+                yield Pause(POLL_INTERVAL_S)
+        finally:
+            self.give_up(_STILL_DOWN)
 
     def forget(self) -> None:
         """Drop the queued results in the child of a fork, because the parent stores them."""
@@ -258,13 +293,16 @@ class Prober(CircuitBreaker):
         """Wait until the next probe is due, and end the outage if that probe succeeds."""
         delay_s = max(self.state.probe_at - monotonic(), 0.0)
         _sleep_unless_woken(self._wakeups, delay_s)
-        if self._is_closed:
+        if self._is_closed:  # as when the client has been garbage-collected
+            self.give_up(_STILL_DOWN)
             return
 
         # Use a new connection each time, so that a broken one cannot prolong the outage.
         with self._store.connect_in_background() as connection:
             recovery = self.recover(self._probe())
             run(recovery, partial(self._execute_step, connection))
+        if self._is_closed:
+            self.give_up(_STILL_DOWN)
 
     def _probe(self) -> Procedure[Hashable]:
         deadline = monotonic() + self._probe_timeout_s

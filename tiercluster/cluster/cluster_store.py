@@ -246,6 +246,13 @@ class ClusterStore(Store):
             return _failed_components(tier_map)
         return []
 
+    def has_changed_between(self, earlier: Operation, later: Operation) -> bool:
+        earlier_router = router_of(earlier)
+        later_router = router_of(later)
+        if earlier_router is None or later_router is None:
+            return False
+        return earlier_router.version != later_router.version
+
     def is_degraded(self, read: GetOp) -> bool:
         """Return whether a value came from a replica, or from another than its preferred node."""
         router = router_of(read)

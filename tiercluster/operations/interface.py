@@ -268,6 +268,10 @@ class Store(Protocol):
         yield from ()
         return []
 
+    def has_changed_between(self, earlier: Operation, later: Operation) -> bool:
+        """Return whether a node or tier may have failed between the answers to two requests."""
+        return False
+
     def is_degraded(self, read: GetOp) -> bool:
         """Return whether a fallback node or tier answered this read of one key with metadata."""
         return False

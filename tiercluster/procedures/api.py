@@ -74,6 +74,7 @@ from tiercluster.values.envelopes import (
 from tiercluster.values.keys import Key, Space
 from tiercluster.values.numbers import integer
 from tiercluster.values.pieces import joined, view_of
+from tiercluster.values.result_keys import ResultKey
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import DEFAULT, TTL, Default, ValueCodec, seconds
 from tiercluster.values.serializers import Serializer
@@ -84,6 +85,7 @@ from .locks import LockRegistry
 from .lookups import LookupCounts
 from .results import Item
 from .tags import Tags
+from .witnesses import namespace_witness
 
 Fetch = Callable[[GetOp], Procedure[dict[int, Metadata]]]
 
@@ -1252,7 +1254,7 @@ class Api:
 
     def delete(self, key: Key, version: int | None) -> Procedure[bool]:
         operation = DeleteOp((self.space.encode_key(key),), _checked_version(version))
-        yield from self.unconfirmed.write_or_invalidate(operation)
+        yield from self._delete_directly(operation)
         return operation.found[0]
 
     def delete_many(self, keys: Iterable[Key]) -> Procedure[int]:
@@ -1260,8 +1262,28 @@ class Api:
         encoded_keys = self.space.encode_keys(tuple(keys))
         distinct_keys = tuple(dict.fromkeys(encoded_keys))
         operation = DeleteOp(distinct_keys)
-        yield from self.unconfirmed.write_or_invalidate(operation)
+        yield from self._delete_directly(operation)
         return sum(operation.found)
+
+    def _delete_directly(self, delete: DeleteOp) -> Procedure[None]:
+        """Delete keys. If one is a cached function's, also stop a run that has no claim on it."""
+        if any(map(ResultKey.parse, delete.keys)):
+            try:
+                yield from self.delete_witness()
+            except TierclusterError as error:
+                self.unconfirmed.add_pending(error, delete.keys, delete.version)
+                raise
+        yield from self.unconfirmed.write_or_invalidate(delete)
+
+    def delete_witness(self) -> Procedure[None]:
+        """Keep the runs that have no claim, because of a fault, from storing their results.
+
+        Call this before deleting results otherwise than through their function; see `witnesses`.
+        """
+        if self.circuit_breaker.witnesses.is_enabled:
+            yield from self.unconfirmed.write_or_invalidate(
+                DeleteOp((namespace_witness(self.space),))
+            )
 
     def touch(self, key: Key, ttl: TTL | Default) -> Procedure[bool]:
         operation = TouchOp((self.space.encode_key(key),), self.ttl_of(ttl))

@@ -11,7 +11,7 @@ The timing rules are a pure state machine, in `breaker_state.py`.
 from __future__ import annotations
 
 import logging
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from functools import partial
@@ -37,6 +37,8 @@ from tiercluster.operations.steps import Procedure, intercepted
 from tiercluster.platforms.cgroups import read_memory_limit
 
 from .breaker_state import BreakerState, Phase
+from .unstored import UnstoredResults
+from .witnesses import Witnesses
 
 MAX_DEFERRED: Final = 10_000  # results queued during an outage; as many as the largest batch has
 MAX_DEFERRED_BYTES: Final = 2**30
@@ -44,6 +46,7 @@ MAX_DEFERRED_BYTES: Final = 2**30
 DEFERRED_MEMORY_DIVISOR: Final = 4
 # Attempts per queued result, so that no result can prolong an outage for ever.
 STORE_TRIES: Final = 3
+MAX_CATCH_UP_S: Final = 5.0  # for how long storing them may keep the breaker open
 # A failure is no evidence of an outage if the request had less than this share of the timeout.
 MIN_TIMEOUT_SHARE: Final = 0.5
 
@@ -61,22 +64,25 @@ def is_outage(error: TierclusterError) -> bool:
 
 
 @dataclass(slots=True)
-class DeferredResult:
-    """A computed result that is held in memory until the cluster can store it.
+class DeferredResults:
+    """Results of one run that are held in memory until the cluster can store them.
 
     Attributes:
-        size_bytes: The size of the serialized result.
-        cost_s: How long the result took to compute.
-        store_id: The identity of the store in which the key was claimed for the result.
-        store: Stores the result if that claim still holds, and returns whether it did.
-        end: Called when the result has been stored or discarded.
-        tries: The number of attempts to store the result so far.
+        function: The name of the function that has computed them.
+        size_bytes: The total size of the serialized results.
+        cost_s: How long they took to compute in all.
+        store_id: The identity of the store in which their keys were claimed; None if none was.
+        store: Stores the results that were not invalidated, and warns of the others.
+        end: Called when the results have been stored or discarded.
+        tries: The number of attempts to store them so far.
     """
 
+    function: str
+    count: int
     size_bytes: int
     cost_s: float
     store_id: Hashable
-    store: Callable[[], Procedure[bool]]
+    store: Callable[[], Procedure[None]]
     end: Callable[[], None]
     tries: int = 0
 
@@ -89,11 +95,20 @@ class CircuitBreaker:
     Args:
         timeout_s: The client's timeout. None makes a breaker that never opens, as is needed for
             ``on_error="raise"``.
+        uses_witnesses: Whether misses prepare for an outage by creating `witnesses`.
+
+    Attributes:
+        unstored: Warns of the results that are lost.
+        is_storing: Whether the cluster has answered, and a queued result is being sent to it.
     """
 
-    def __init__(self, timeout_s: float | None = None) -> None:
+    def __init__(self, timeout_s: float | None = None, *, uses_witnesses: bool = False) -> None:
         self.state = BreakerState()
-        self.deferred = deque[DeferredResult]()
+        self.witnesses = Witnesses(is_enabled=uses_witnesses)
+        self.unstored = UnstoredResults()
+        self.deferred = deque[DeferredResults]()
+        self.is_storing = False
+        self._deferred_count = 0
         self._deferred_bytes = 0
         self._timeout_s = timeout_s
         self._outage_message = ""
@@ -183,19 +198,21 @@ class CircuitBreaker:
             affordable_bytes = available_bytes // DEFERRED_MEMORY_DIVISOR
             if self._deferred_bytes + size_bytes > affordable_bytes:
                 return False
-        return self._fits_queue(size_bytes)
+        return self._fits_queue(1, size_bytes)
 
-    def _fits_queue(self, size_bytes: int) -> bool:
+    def _fits_queue(self, count: int, size_bytes: int) -> bool:
+        total_count = self._deferred_count + count
         total_bytes = self._deferred_bytes + size_bytes
-        return len(self.deferred) < MAX_DEFERRED and total_bytes <= MAX_DEFERRED_BYTES
+        return total_count <= MAX_DEFERRED and total_bytes <= MAX_DEFERRED_BYTES
 
-    def defer(self, result: DeferredResult) -> bool:
-        """Queue a result to be stored after the outage. Return False if the queue is full."""
+    def defer(self, results: DeferredResults) -> bool:
+        """Queue results to be stored after the outage. Return False if the queue is full."""
         with fork_lock():
-            if not self._fits_queue(result.size_bytes):
+            if not self._fits_queue(results.count, results.size_bytes):
                 return False
-            self.deferred.append(result)
-            self._deferred_bytes += result.size_bytes
+            self.deferred.append(results)
+            self._deferred_count += results.count
+            self._deferred_bytes += results.size_bytes
 
         self.recover_soon()
         return True
@@ -203,7 +220,23 @@ class CircuitBreaker:
     def forget(self) -> None:
         """Drop the results that wait to be stored. After a fork, only the parent stores them."""
         self.deferred = deque()
+        self.is_storing = False
+        self._deferred_count = 0
         self._deferred_bytes = 0
+
+    def give_up(self, reason: str) -> None:
+        """Drop the results that wait to be stored, with one warning for each function."""
+        with fork_lock():
+            dropped = self.deferred
+            CircuitBreaker.forget(self)
+
+        dropped_by_function = defaultdict[str, list[DeferredResults]](list)
+        for results in dropped:
+            dropped_by_function[results.function].append(results)
+        for function, runs in dropped_by_function.items():
+            cost_s = sum(results.cost_s for results in runs)
+            count = sum(results.count for results in runs)
+            self.unstored.warn(function, reason, cost_s=cost_s, count=count)
 
     # --- in the background ------------------------------------------------------------------------
 
@@ -218,39 +251,61 @@ class CircuitBreaker:
 
         try:
             store_id = yield from probe
+
+            # Store the results first, so that no call computes them again. But calls go on adding
+            # results while the breaker is open, so waiting for all could keep it open for good.
+            self.is_storing = True
+            close_at = monotonic() + MAX_CATCH_UP_S
+            while self.deferred and monotonic() < close_at:
+                yield from self._store_oldest_results(store_id)
+            self._end_outage()
             while self.deferred:
-                yield from self._store_oldest_result(store_id)
+                yield from self._store_oldest_results(store_id)
         except TierclusterError as error:
             _log.info("the cache is not back yet. %s: %s", public_name(error), error)
             with fork_lock():
                 self.state = self.state.probe_failed(monotonic())
-        else:
-            self._end_outage()
+        finally:
+            self.is_storing = False
 
-    def _store_oldest_result(self, current_store_id: Hashable) -> Procedure[None]:
-        """Store the oldest result that was computed during the outage, and take it off the queue.
+    def _store_oldest_results(self, current_store_id: Hashable) -> Procedure[None]:
+        """Store the oldest queued results, if there are any, and take them off the queue.
 
-        If the cluster fails again, the error is raised and the result stays queued, for up to
-        STORE_TRIES attempts. Any other `TierclusterError` discards the result.
+        If the cluster fails again or is overloaded, the error is raised and the results stay
+        queued, for up to STORE_TRIES attempts. After any other `TierclusterError` they are lost.
         """
-        result = self.deferred[0]
-        result.tries += 1
+        with fork_lock():
+            if not self.deferred:
+                return
+            results = self.deferred[0]
+        results.tries += 1
 
-        # Discard the result if the cluster was replaced meanwhile. The write is a compare-and-set,
+        # Discard the results if the cluster was replaced meanwhile. The write is a compare-and-set,
         # and its version from before the outage could match an unrelated entry in a new cluster.
-        is_same_cluster = result.store_id == current_store_id
-        if is_same_cluster:
+        failure = None
+        if results.store_id not in (None, current_store_id):
+            failure = "the cache was replaced by a new one while the function ran"
+        else:
             try:
-                yield from result.store()
+                yield from results.store()
             except TierclusterError as error:
                 may_pass = is_outage(error) or isinstance(error, Overloaded)
-                if may_pass and result.tries < STORE_TRIES:
+                if may_pass and results.tries < STORE_TRIES:
                     raise
+                failure = str(error)
 
         with fork_lock():
+            if not self.deferred or self.deferred[0] is not results:
+                return  # `give_up` has reported them.
             self.deferred.popleft()
-            self._deferred_bytes -= result.size_bytes
-        result.end()
+            self._deferred_count -= results.count
+            self._deferred_bytes -= results.size_bytes
+
+        if failure is not None:
+            self.unstored.report(
+                results.function, failure, cost_s=results.cost_s, count=results.count
+            )
+        results.end()
 
     def _end_outage(self) -> None:
         """Close the breaker after a successful probe, and log how long it was open."""

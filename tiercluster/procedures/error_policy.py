@@ -9,8 +9,7 @@ from tiercluster.operations.options import Options
 from tiercluster.operations.steps import Procedure
 
 from .failures import NotSigned, Swallowed
-
-NOT_CACHED = "the value was returned but not cached"
+from .unstored import NOT_CACHED
 
 
 class ErrorPolicy:

@@ -18,8 +18,8 @@ from tiercluster.errors import (
 
 from .circuit_breaker import CircuitBreaker, is_outage
 from .unconfirmed import Unconfirmed
+from .unstored import LONG_RUN_S, NOT_CACHED, QUIET_S
 
-QUIET_S = 10.0  # a burst of errors ends after this long without one
 NO_ROOM = "no tier could store the value: they are full, failing or too small"
 
 _log = logging.getLogger("tiercluster")
@@ -81,6 +81,26 @@ class Swallowed:
         is_known_outage = self.circuit_breaker.is_open and is_outage(error)
         if not is_repetition and not is_known_outage:
             _log_swallowed_error(error, consequence, subject)
+
+    def note_unstored(
+        self, error: TierclusterError, function: str, *, cost_s: float, count: int = 1
+    ) -> None:
+        """Count the error that has kept results from being stored, and warn of costly ones.
+
+        Args:
+            error: The error that the caller will not see.
+            function: The name of the function that has computed the results.
+            cost_s: How long they took to compute in all.
+            count: Their number.
+        """
+        if cost_s < LONG_RUN_S or isinstance(error, Unlogged):
+            self.note(error, NOT_CACHED, function)
+            return
+
+        error.__traceback__ = None
+        with fork_lock():
+            self._counts[public_name(error)] += 1
+        self.circuit_breaker.unstored.report(function, str(error), cost_s=cost_s, count=count)
 
     def counts(self) -> dict[str, int]:
         with fork_lock():

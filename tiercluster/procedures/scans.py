@@ -13,7 +13,7 @@ from tiercluster.operations.globs import Pattern
 from tiercluster.operations.operations import DeleteOp
 from tiercluster.operations.selectors import Selection, selects
 from tiercluster.operations.steps import Procedure, with_deadline
-from tiercluster.values.keys import Key, Space, decode_text
+from tiercluster.values.keys import Key, Space, decode_text, is_internal
 from tiercluster.values.numbers import integer
 
 from .api import Api
@@ -151,6 +151,8 @@ def _delete_and_count(api: Api, selector: bytes, on_keys: OnKeys) -> Procedure[i
         on_keys(count)
 
     try:
+        if not is_internal(api.space.prefix):
+            yield from api.delete_witness()
         yield from api.store.delete_selected(selector, on_deleted=count_batch)
     except TierclusterError as error:
         api.unconfirmed.add_pending_bulk_delete(error, selector, bulk_delete_of(api, selector))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from math import inf
+from typing import Self
 
 from tiercluster.errors import (
     SerializationError,
@@ -35,8 +36,28 @@ from tiercluster.values.keys import Key, Space, fallback_tag_id
 
 from .failures import no_room_error
 from .unconfirmed import Unconfirmed
+from .witnesses import WITNESS_TTL_S
 
 TAG_TRIES = 4  # attempts to read or create tag tokens while others invalidate them
+
+
+class UnreadToken(bytes):
+    """Stands in for the token of a tag that could not be read in time. It matches no real token.
+
+    Attributes:
+        needed_since: The monotonic time from which an invalidation of the tag must win.
+    """
+
+    needed_since: float
+
+    def __new__(cls, needed_since: float) -> Self:
+        token = super().__new__(cls, TOKEN_BYTES)
+        token.needed_since = needed_since
+        return token
+
+
+def has_unread_token(tokens: Iterable[tuple[bytes, bytes]]) -> bool:
+    return any(isinstance(token, UnreadToken) for _, token in tokens)
 
 
 class Tags:
@@ -119,7 +140,7 @@ class Tags:
         token_flags = RAW | PERSISTENT if persist else RAW
         flags = bytes([token_flags] * len(ids))
 
-        add = OnceStoreOp(Mode.ADD, self.encode_keys(ids), tokens, flags, ttl=None)
+        add = OnceStoreOp(Mode.ADD, self.encode_keys(ids), tokens, flags, WITNESS_TTL_S)
         add.is_fill = is_fill
         yield add
 
@@ -204,6 +225,13 @@ class Tags:
         """Return whether each of these tags, by id, still has the given token."""
         current = yield from self._read_tokens(tokens)
         return tokens == {tag_id: token.data for tag_id, token in current.items()}
+
+    def select_current(
+        self, tokens: Collection[tuple[bytes, bytes]]
+    ) -> Procedure[set[tuple[bytes, bytes]]]:
+        """Return those pairs of a tag's id and a token in which the token is still current."""
+        current = yield from self._read_tokens({tag_id for tag_id, _ in tokens})
+        return {(tag_id, token.data) for tag_id, token in current.items()}.intersection(tokens)
 
     # --- reads ----------------------------------------------------------------------------------
 

@@ -170,6 +170,26 @@ def seal(data: bytes | Large, flags: int, metadata: Metadata) -> tuple[bytes | L
     return envelope, ENVELOPE
 
 
+def metadata_in(data: bytes | Large, flags: int) -> Metadata:
+    """Return the metadata that `seal` has attached to an entry."""
+    if isinstance(data, Large):
+        return data.metadata
+    return unseal(data).metadata if flags & ENCODING == ENVELOPE else NO_METADATA
+
+
+def with_tokens(data: bytes | Large, flags: int, tokens: Tokens) -> tuple[bytes | Large, int]:
+    """Return the data and the flags of an entry from `seal`, with other tokens for its tags."""
+    metadata = metadata_in(data, flags)._replace(tokens=tokens)
+    encoding = flags & ENCODING
+    if encoding == ENVELOPE and not isinstance(data, Large):
+        envelope = unseal(data)
+        data = bytes(envelope.data)
+        encoding = envelope.flags
+
+    data, encoding = seal(data, encoding, metadata)
+    return data, flags & ~ENCODING | encoding
+
+
 def in_envelope(data: bytes, flags: int, metadata: Metadata) -> bytes:
     """Return an encoded value, wrapped in an envelope with its metadata."""
     return envelope_head(flags, metadata, len(data)) + data + metadata.trace

@@ -15,9 +15,10 @@ from tests.harness.stores import StoreUnderTest
 from tests.integration.both_clients import Make
 from tiercluster import Client
 from tiercluster.cluster.protocol.messages import Kind
+from tiercluster.procedures.witnesses import namespace_witness
 from tiercluster.values.encodings import PERSISTENT
 from tiercluster.values.envelopes import is_claim
-from tiercluster.values.keys import CATALOG, Space
+from tiercluster.values.keys import CATALOG, Space, is_token
 
 LARGE = bytes(90_000)
 
@@ -103,7 +104,10 @@ def test_a_result_is_persistent_but_not_its_claim_lock_or_lease(
         client.cached(key="b", persist=False)(lambda: LARGE)()
     caller.cached(key="c", persist=True)(lambda: 1)()
     records = {write for write in written(triple) if write[0].startswith(CATALOG, 1)}
-    assert written(triple) - records == {(b"\0a", False), (b"\0c", False)}
+    witnesses = {write for write in written(triple) if is_token(write[0])}
+    assert written(triple) - records - witnesses == {(b"\0a", False), (b"\0c", False)}
+    assert witnesses, "they must survive the crash that destroys a claim"
+    records -= {(namespace_witness(Space(b"")), False)}
     assert len(records) == 2, "a record survives with its result"
 
 

@@ -28,7 +28,7 @@ from tiercluster.operations.operations import (
 from tiercluster.operations.steps import Compute, Pause, Procedure
 from tiercluster.procedures import circuit_breaker
 from tiercluster.procedures.api import Api
-from tiercluster.procedures.circuit_breaker import STORE_TRIES, CircuitBreaker
+from tiercluster.procedures.circuit_breaker import MAX_CATCH_UP_S, STORE_TRIES, CircuitBreaker
 from tiercluster.procedures.failures import Swallowed, no_room_error
 from tiercluster.procedures.unconfirmed import Unconfirmed
 from tiercluster.values.encodings import COSTLY_S
@@ -79,6 +79,10 @@ class Job:
         return self.memory.run(self.memory.api.get(f"r:{n}", None))
 
 
+def losses(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [message for message in caplog.messages if "returned but not cached" in message]
+
+
 def fail(memory: Memory) -> None:
     memory.fails = dict.fromkeys(KINDS, DeadlineExceeded("silent"))
 
@@ -105,7 +109,8 @@ def test_one_request_fails_in_all_wherever_the_outage_begins(
     memory.fails.clear()
     job.probe()
     assert [job(4), job(4), job.runs] == [[4], [4], 4]
-    wrong, over = caplog.messages
+    wrong, over = [message for message in caplog.messages if "Job.work" not in message]
+    assert len(losses(caplog)) == [job.stored(n) for n in range(3)].count(None)
     assert "DeadlineExceeded: silent" in wrong
     assert "is back" in over
 
@@ -206,7 +211,7 @@ MEANWHILE: dict[str, Callable[[Job], object]] = {
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("event", MEANWHILE)
 def test_no_result_is_served_that_an_invalidation_may_have_passed(
-    memory: Memory, event: str
+    memory: Memory, event: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     job = Job(memory, "miss", tags=["t"] if event == "tag" else [])
     job.into_an_outage()
@@ -215,6 +220,9 @@ def test_no_result_is_served_that_an_invalidation_may_have_passed(
     job.probe()
     assert job.stored() is None
     assert not job.api.circuit_breaker.is_open
+    if event != "tag":  # That result is stored, and reads as a miss.
+        [loss] = losses(caplog)
+        assert "Job.work: the value was returned but not cached, although it took 1.0 s" in loss
 
 
 def test_a_result_without_a_claim_is_not_kept_and_neither_is_a_cheap_one(memory: Memory) -> None:
@@ -228,13 +236,18 @@ def test_a_result_without_a_claim_is_not_kept_and_neither_is_a_cheap_one(memory:
 
 @pytest.mark.parametrize(("limit", "most"), [("MAX_DEFERRED", 2), ("MAX_DEFERRED_BYTES", 5)])
 def test_only_so_many_results_are_kept(
-    memory: Memory, monkeypatch: pytest.MonkeyPatch, limit: str, most: int
+    memory: Memory,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    limit: str,
+    most: int,
 ) -> None:
     monkeypatch.setattr(circuit_breaker, limit, most)
     job = Job(memory)
     assert job.into_an_outage(3) == [[0], [1], [2]]
     job.probe()
     assert list(map(job.stored, range(3))) == [[0], [1], None]
+    assert len(losses(caplog)) == 1
 
 
 def test_a_result_that_cannot_be_stored_does_not_prolong_the_outage_for_ever(
@@ -247,6 +260,56 @@ def test_a_result_that_cannot_be_stored_does_not_prolong_the_outage_for_ever(
         assert job.api.circuit_breaker.is_open
         job.probe()
     assert not job.api.circuit_breaker.is_open
+
+
+def test_a_costly_value_of_get_or_set_is_stored_after_the_outage(memory: Memory) -> None:
+    def compute() -> int:
+        memory.now += 60.0
+        fail(memory)
+        return 7
+
+    job = Job(memory)
+    assert memory.run(get_or_set(job.api, "k", compute, None, None)) == 7
+    memory.fails.clear()
+    job.probe()
+    assert memory.run(memory.api.get("k", None)) == 7
+
+
+def test_results_that_keep_coming_do_not_keep_the_breaker_open(memory: Memory) -> None:
+    job = Job(memory)
+    job.into_an_outage(3)
+    memory.late_s = MAX_CATCH_UP_S
+    probe = Going(memory, job.api.circuit_breaker.recover(job.api.store.probe(job.api.space)))
+    while job.api.circuit_breaker.is_open:
+        probe.step()
+    assert job.api.circuit_breaker.deferred
+    while not probe.is_done:
+        probe.step()
+    assert not job.api.circuit_breaker.deferred
+
+
+@pytest.mark.parametrize(("cost_s", "warnings"), [(COSTLY_S / 2, 0), (0.5, 1), (600.0, 3)])
+def test_each_long_run_that_is_lost_gets_a_warning_and_quicker_ones_share_one(
+    memory: Memory, caplog: pytest.LogCaptureFixture, cost_s: float, warnings: int
+) -> None:
+    job = Job(memory)
+    job.cost_s = cost_s
+    fail(memory)
+    for n in range(3):
+        job(n)
+    assert len(losses(caplog)) == warnings
+
+
+def test_a_long_run_that_a_full_cache_refuses_gets_one_warning_with_its_cost(
+    memory: Memory, caplog: pytest.LogCaptureFixture
+) -> None:
+    job = Job(memory)
+    job.cost_s = 600.0
+    memory.fails[FillOp] = NotKept("the disks are full")
+    job()
+    [warning] = caplog.messages
+    assert warning.endswith("although it took 10 min to compute: the disks are full")
+    assert job.api.swallowed.counts() == {"Unavailable": 1}
 
 
 def test_the_lock_stays_until_a_kept_result_is_stored(memory: Memory) -> None:

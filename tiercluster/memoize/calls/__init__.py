@@ -17,7 +17,7 @@ runs            one run of the function, and the checks after it
 plugins         the code that a run loads by a computed name, or that a library finds
 outside_key     the user's functions that a run has executed, although its key lacks them
 overwritten_outputs  the warning about a file that all calls write
-results         encoding the results of a run, which `result_writer` stores
+results         encoding the results of a run, which `result_writer` stores, even after an outage
 claims          keeping a result from being stored if it was invalidated after its run began
 inheritance     what a result takes over from the cached results that its run has used
 draws           what a run has done to the global random generators

@@ -663,6 +663,10 @@ class BatchedCalls(CachedCalls):
 
     def _call_item_by_item(self, batch: Batch, mode: str) -> Procedure[Any]:
         """Read the cached item results, compute the missing ones, and join them all."""
+        return item_results.join((yield from self._find_item_results(batch, mode)))
+
+    def _find_item_results(self, batch: Batch, mode: str) -> Procedure[list[ItemResult]]:
+        """Return the item result of each item, from the cache or else from the function."""
         started_at = monotonic()
         lookup = None
         if mode != switches.OFF:
@@ -675,10 +679,15 @@ class BatchedCalls(CachedCalls):
                 for indexes in self._in_batches(range(len(batch.items))):
                     uncached += yield from self._run_batch_uncached(batch.select(indexes))
                     advance_bar(len(indexes))
-            return item_results.join(uncached)
+            return uncached
 
+        # If an outage has hit the lookup, the items that seem to be missing may well be cached.
+        breaker = self._api.circuit_breaker
+        has_met_outage = breaker.is_open or breaker.state.closed_at >= started_at
         keys = lookup.keys
-        in_order = yield from self._compute_missing(batch, lookup, mode)
+        in_order = yield from self._compute_missing(
+            batch, lookup, mode, has_met_outage=has_met_outage and mode == switches.ON
+        )
 
         # Reconsider whether caching this function saves more time than hashing takes.
         if mode == switches.ON:
@@ -686,14 +695,14 @@ class BatchedCalls(CachedCalls):
                 lookup.shared_call, started_at, key=keys[0], item_count=len(keys)
             )
             yield from ignoring_bugs(review, self.caveats)
-        return item_results.join(in_order)
+        return in_order
 
     def _run_batch_uncached(self, batch: Batch) -> Procedure[list[ItemResult]]:
         result = yield from self._run_whole_batch(batch)
         return self._split_result(result, batch)
 
     def _compute_missing(
-        self, batch: Batch, lookup: _Lookup, mode: str
+        self, batch: Batch, lookup: _Lookup, mode: str, *, has_met_outage: bool
     ) -> Procedure[list[ItemResult]]:
         """Run the function on the uncached items, in batches. Return the item results of all items.
 
@@ -701,6 +710,7 @@ class BatchedCalls(CachedCalls):
             batch: The arguments of the user's whole call.
             lookup: The keys of the items, and the item results that are cached.
             mode: Whether caching is on or refreshing.
+            has_met_outage: Whether to look up the remaining items again once the cache is back.
         """
         # Equal items have the same key. They are computed once, and the repeats count as hits.
         index_by_missing_key = lookup.index_by_missing_key()
@@ -731,6 +741,8 @@ class BatchedCalls(CachedCalls):
                     )
                     computed.extend((yield from fill))
                     advance_bar(len(indexes))
+                    if has_met_outage and not self._api.circuit_breaker.is_open:
+                        return
 
         # Leave nothing unfinished, even if a batch raises. Wait for the replies to the requests
         # that are under way, and release the keys that were claimed ahead and not used.
@@ -740,16 +752,28 @@ class BatchedCalls(CachedCalls):
         yield from ignoring_bugs(call_state.early_claims.withdraw(), self.caveats)
 
         keys = lookup.keys
-        by_key = lookup.cached | dict(zip(missing_keys, computed, strict=True))
+        by_key = lookup.cached | dict(zip(missing_keys, computed, strict=False))
+
+        # If the batches have stopped because the cache is back, start again with the other items.
+        later: dict[int, ItemResult] = {}
+        if len(computed) < len(missing_keys):
+            indexes = [index for index, key in enumerate(keys) if key not in by_key]
+            self._api.lookups.hits -= len(indexes) - len(missing_keys[len(computed) :])  # repeats
+            remaining = yield from self._find_item_results(batch.select(indexes), mode)
+            later = dict(zip(indexes, remaining, strict=True))
+            by_key |= {keys[index]: item_result for index, item_result in later.items()}
+
         in_order = _item_results_in_order(by_key, keys)
+        for index, item_result in later.items():
+            in_order[index] = item_result
 
         # An item result that may not be stored is no hit for a repeat either. For example, the
         # function has read from one stream, and still has to read from an equal one.
         if call_state.has_refused_run:
             repeats = [i for i, key in enumerate(keys) if index_by_missing_key.get(key, i) != i]
-            for indexes in self._in_batches(repeats):
-                repeated = yield from self._run_batch_uncached(batch.select(indexes))
-                for index, item_result in zip(indexes, repeated, strict=True):
+            for some in self._in_batches([index for index in repeats if index not in later]):
+                repeated = yield from self._run_batch_uncached(batch.select(some))
+                for index, item_result in zip(some, repeated, strict=True):
                     in_order[index] = item_result
         return in_order
 
@@ -1124,7 +1148,9 @@ class BatchedCalls(CachedCalls):
                 )
             traces = yield from run.build_traces(merged_call, value, batch.items)
         except TierclusterError as error:
-            reason_not_stored = yield from self._computing.decorated.context.report_refusal(error)
+            reason_not_stored = yield from self._computing.decorated.context.report_refusal(
+                error, elapsed_s
+            )
         if not were_keys_valid:
             reason_not_stored = INPUTS_CHANGED
 

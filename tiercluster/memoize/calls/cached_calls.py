@@ -69,6 +69,7 @@ from tiercluster.memoize.reach.tracking import Tracking
 from tiercluster.operations.operations import DeleteOp
 from tiercluster.operations.steps import Compute, Just, Procedure, intercepted
 from tiercluster.procedures.api import Api, Fetch
+from tiercluster.procedures.witnesses import namespace_witness
 from tiercluster.values.classes import current_scope
 from tiercluster.values.envelopes import Metadata, checked_persist
 from tiercluster.values.keys import Key
@@ -230,6 +231,8 @@ class CachedCalls:
         api = api_for_results(api, self.caveats)
         self._trust = Trust(api, self._keys, self._stored_ttl_s)
         self._call_tags = CallTags.of_function(self._keys.prefix)
+        (witness_key,) = api.tags.encode_keys([self._call_tags.any])
+        api.circuit_breaker.witnesses.register(api.space, witness_key)
         self.source = Source(
             api,
             name=self._keys.name,
@@ -777,7 +780,11 @@ class CachedCalls:
             return
 
         if other_variant_keys:
-            yield from self._api.errors.or_recompute(self._api.delete_many(other_variant_keys))
+            keys = self._api.space.encode_keys(other_variant_keys)
+            if not call_ids:  # No tag then shows this refresh to a call that began in an outage.
+                keys.append(namespace_witness(self._api.space))
+            delete = self._api.unconfirmed.write_or_invalidate(DeleteOp(keys))
+            yield from self._api.errors.or_recompute(delete)
         if call_ids:
             invalidate_callers = self._call_tags.invalidate(self._api, call_ids)
             yield from self._api.errors.or_recompute(invalidate_callers)

@@ -18,6 +18,7 @@ from tiercluster.memoize.inputs.depends_on import UncheckableInput
 from tiercluster.memoize.keys.call import Call, can_key_change, has_default_key
 from tiercluster.memoize.keys.errors import ImportedLate
 from tiercluster.operations.steps import Compute, Just, Procedure
+from tiercluster.procedures.unstored import LONG_RUN_S
 from tiercluster.values.envelopes import Metadata
 
 from .call_log import CallLog
@@ -160,7 +161,7 @@ class CallLoader:
         self, lock_state: LockState, metadata_per_call: Sequence[Metadata | None]
     ) -> Procedure[RunResults]:
         """Run the function, as the `Computation` for a batch of one call."""
-        (metadata,) = metadata_per_call  # None if the cluster has failed before the run
+        (metadata,) = metadata_per_call  # None if a failure before the run rules out storing
 
         # Another thread or task may have changed an argument since the key was derived. A default
         # key is verified after the run anyway, so it needs this check only after a wait for another
@@ -183,6 +184,9 @@ class CallLoader:
         if metadata is None:
             return [Outcome(value, Status.UNPREPARED)]
         if not was_key_valid_at_start:
+            if elapsed_s >= LONG_RUN_S:
+                unstored = self.api.circuit_breaker.unstored
+                unstored.report(self._keys.name, INPUTS_CHANGED, cost_s=elapsed_s)
             return [Outcome(value, Status.NOT_STORED, INPUTS_CHANGED)]
         reason = reason_not_to_store(self._decorated, value)
         if reason is not None:
@@ -200,7 +204,7 @@ class CallLoader:
                 call_after_run = yield from run.add_late_imports_to_key(late)
             (trace,) = yield from run.build_traces(call_after_run, value)
         except TierclusterError as error:
-            reason = yield from self._context.report_refusal(error)
+            reason = yield from self._context.report_refusal(error, elapsed_s)
             return [Outcome(value, Status.NOT_STORED, reason)]
 
         metadata = metadata._replace(cost_s=elapsed_s, busy_s=busy_s, trace=trace)

@@ -30,7 +30,7 @@ Nodes pin a claim entry against eviction, and also the entry that makes its ADD 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from itertools import accumulate
@@ -79,6 +79,7 @@ class State(Enum):
 
 
 _TAKEN = (State.OWNED, State.SHARED)
+_ENDED = (State.STORED, State.REJECTED)
 _MAY_HAVE_CLAIM_ENTRY = (State.REQUESTED, State.OWNED)
 
 
@@ -88,14 +89,16 @@ class Claim:
     Attributes:
         token: Tells our claim entry from those of other callers.
         version: The version of the claimed entry.
-        store_id: The identity of the store that has given that version.
+        answer: The request whose answer has given that version.
+        failure: The error that has kept `take` from taking the claim, if any.
         has_failed: Whether the read of `fetch` has failed.
         is_contended: Whether the shared entry is the claim entry of another caller.
     """
 
     state = State.UNCLAIMED
     version = 0
-    store_id: Hashable = None
+    answer: Operation | None = None
+    failure: TierclusterError | None = None
     has_failed = False
     is_contended = False
 
@@ -116,6 +119,15 @@ class Claim:
     def is_taken(self) -> bool:
         """Whether a result may be stored under this claim."""
         return self.state in _TAKEN
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether our result has been stored or refused."""
+        return self.state in _ENDED
+
+    def end_like(self, successor: Claim) -> None:
+        """Take over the outcome of a later claim of the same key."""
+        self.state = successor.state
 
     def fetch(self, read: GetOp) -> Procedure[dict[int, Metadata]]:
         """Read the key. On a miss, claim it in the same request, which saves a round trip.
@@ -188,6 +200,16 @@ def _set_state(state: State, claims: Sequence[Claim]) -> None:
         claim.state = state
 
 
+def reject(claims: Sequence[Claim]) -> None:
+    """End claims whose results are not going to be stored."""
+    _set_state(State.REJECTED, claims)
+
+
+def reopen(claims: Sequence[Claim]) -> None:
+    """Let the results of rejected claims be written again, with the same expected versions."""
+    _set_state(State.SHARED, _in_state(State.REJECTED, claims))
+
+
 def _keys_of(claims: Sequence[Claim]) -> list[bytes]:
     return [claim.encoded_key for claim in claims]
 
@@ -208,12 +230,23 @@ def take(api: Api, claims: Sequence[Claim], *, is_exclusive: bool = False) -> Pr
             lock.
     """
     for chunk in in_chunks(_in_state(State.UNCLAIMED, claims)):
-        _set_state(State.REQUESTED, chunk)
-        taking = with_one_timeout(_take_requested(api, chunk, is_exclusive=is_exclusive))
+        taking = take_or_raise(api, chunk, is_exclusive=is_exclusive)
         yield from api.errors.best_effort(taking, fallback=None)
 
-        unsuccessful = _in_state(State.REQUESTED, chunk)
-        _set_state(State.UNCLAIMED, unsuccessful)
+
+def take_or_raise(
+    api: Api, claims: Sequence[Claim], *, is_exclusive: bool = False
+) -> Procedure[None]:
+    """Do the work of `take` for up to `MAX_BULK_KEYS` unclaimed keys, and raise any failure."""
+    _set_state(State.REQUESTED, claims)
+    try:
+        yield from with_one_timeout(_take_requested(api, claims, is_exclusive=is_exclusive))
+    except TierclusterError as error:
+        for claim in _in_state(State.REQUESTED, claims):
+            claim.state = State.UNCLAIMED
+            claim.failure = error
+        raise
+    _set_state(State.UNCLAIMED, _in_state(State.REQUESTED, claims))
 
 
 def _take_requested(api: Api, claims: Sequence[Claim], *, is_exclusive: bool) -> Procedure[None]:
@@ -412,7 +445,7 @@ def _record_claimed_versions(
     """Update claims from their stored versions: 0 if refused, UNSTORED for lack of room."""
     owned = State.OWNED  # Hot path: looking up a member of an enum is slow.
     for claim, version in zip(claims, versions, strict=True):
-        claim.store_id = operation.store_id
+        claim.answer = operation
         if version == UNSTORED:
             claim.state = State.UNCLAIMED
         elif version:

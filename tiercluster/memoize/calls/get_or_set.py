@@ -12,12 +12,15 @@ from typing import Any
 
 from tiercluster.common.clock import monotonic
 from tiercluster.common.units import Duration
-from tiercluster.errors import CannotWrite, SerializationError
+from tiercluster.errors import CannotWrite, SerializationError, TierclusterError
 from tiercluster.memoize import switches
 from tiercluster.operations.steps import Just, Procedure
 from tiercluster.procedures.api import Api
-from tiercluster.procedures.error_policy import NOT_CACHED
-from tiercluster.values.envelopes import Metadata, checked_persist, checked_tags
+from tiercluster.procedures.circuit_breaker import is_outage
+from tiercluster.procedures.tags import has_unread_token
+from tiercluster.procedures.unstored import LONG_RUN_S, NOT_CACHED
+from tiercluster.values.encodings import COSTLY_S
+from tiercluster.values.envelopes import Large, Metadata, checked_persist, checked_tags
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import TTL, Default
 
@@ -25,6 +28,7 @@ from . import claims
 from .claims import Claim, Entry, State
 from .inheritance import Inheritance, Source, SourceApi, add_inherited, current_inheritance
 from .outcomes import Outcome, Status
+from .result_writer import MAY_BE_INVALIDATED, EncodedResult, ResultWriter
 from .single_flight import (
     LockState,
     SingleFlightLock,
@@ -110,7 +114,8 @@ class ValueLoader:
         # However the loading ends, release the key if it is still reserved.
         load = self._load(lock, started_at, deadline)
         outcome = yield from claims.withdraw_on_error([self._claim], load)
-        yield from claims.withdraw([self._claim])
+        if outcome.status is not Status.DEFERRED:
+            yield from claims.withdraw([self._claim])
         return outcome.value
 
     def _load(
@@ -125,34 +130,63 @@ class ValueLoader:
         return self.api.cached(self.encoded_key)
 
     def compute_and_store(self, lock_state: LockState) -> Procedure[Outcome]:
-        """Compute the value, and try to cache it. A failing cluster only leaves it uncached."""
+        """Compute the value, and try to cache it. A failing cluster never fails the call."""
         # Reserve the key and read its tags first, so that an invalidation meanwhile is noticed.
         metadata = yield from self._prepare(lock_state)
 
         # If the function uses other cached results, the value inherits their tags and TTLs.
         inheritance = Inheritance(self._source, is_untracked=None)
+        began_at = monotonic()
         value, cost_s = yield from self._compute(lock_state, inheritance)
         if metadata is None:
-            return Outcome(value, Status.UNPREPARED)
+            return self._report_unprepared(value, cost_s)
 
         metadata = metadata._replace(cost_s=cost_s)
 
         # Store the value with its inherited tags, unless we could overlook their invalidation.
         inherited_tags = yield from inheritance.finish(own_tag_count=len(metadata.tokens))
-        if not inheritance.is_complete:  # reading the state of a tag has failed
-            return Outcome(value, Status.UNPREPARED)
+        metadata = add_inherited(inherited_tags, metadata)
+        has_unread_tokens = has_unread_token(metadata.tokens)
+        is_worth_saving = cost_s >= COSTLY_S or self.api.persists(self._persist)
+        if not inheritance.is_complete or (has_unread_tokens and not is_worth_saving):
+            return self._report_unprepared(value, cost_s)
 
         if inheritance.hidden_inputs:  # for example, there are too many tags
-            error = SerializationError(inheritance.hidden_inputs[0].reason)
-            self.api.swallowed.note(error, NOT_CACHED)
+            self._report_error(SerializationError(inheritance.hidden_inputs[0].reason), cost_s)
             return Outcome(value, Status.NOT_STORED)
 
-        metadata = add_inherited(inherited_tags, metadata)
-        ttl_s = inheritance.limit_ttl(self._source.ttl_s)
-        store_once = partial(self._store, value, metadata, ttl_s)
-        store = lock_state.store_with_retries(self.api, store_once, metadata.cost_s)
-        status = yield from self.api.errors.best_effort(store, fallback=Status.NOT_STORED)
+        writer = ResultWriter(
+            api=self.api,
+            function=self._name,
+            ttl_s=inheritance.limit_ttl(self._source.ttl_s),
+            began_at=began_at,
+            is_costly=cost_s >= COSTLY_S,
+            has_unread_tokens=has_unread_tokens,
+            call_tag=None,
+            explainer=None,
+            symbols={},
+        )
+        status = yield from self._store(value, metadata, writer, lock_state)
         return Outcome(value, status)
+
+    @property
+    def _name(self) -> str:
+        """What warnings call this computation. The key is left out, since it may be a secret."""
+        function_name = getattr(self._value_or_function, "__qualname__", None)
+        return f"get_or_set({function_name})" if isinstance(function_name, str) else "get_or_set"
+
+    def _report_unprepared(self, value: Any, cost_s: float) -> Outcome:
+        if cost_s >= COSTLY_S:
+            failure = self._claim.failure
+            reason = MAY_BE_INVALIDATED if failure is None or is_outage(failure) else str(failure)
+            self.api.circuit_breaker.unstored.report(self._name, reason, cost_s=cost_s)
+        return Outcome(value, Status.UNPREPARED)
+
+    def _report_error(self, error: TierclusterError, cost_s: float) -> None:
+        if cost_s >= LONG_RUN_S:
+            self.api.swallowed.note_unstored(error, self._name, cost_s=cost_s)
+        else:
+            self.api.swallowed.note(error, NOT_CACHED)
 
     def _compute(
         self, lock_state: LockState, inheritance: Inheritance
@@ -177,13 +211,27 @@ class ValueLoader:
         metadata = yield from lock_state.read_tag_tokens(self.api, [self._tags], base)
         return None if metadata is None else metadata[0]
 
-    def _store(self, value: Any, metadata: Metadata, ttl_s: float | None) -> Procedure[Status]:
+    def _store(
+        self, value: Any, metadata: Metadata, writer: ResultWriter, lock_state: LockState
+    ) -> Procedure[Status]:
+        """Store the value now, or else queue it if it is costly and the cluster is down."""
+        api = self.api
+        writes = []
         try:
-            data, flags = self.api.values.encode(value, self.encoded_key)
-        except CannotWrite as error:
-            self.encoding_error = error
-            raise
-        data, flags = yield from self.api.prepare_entry(data, flags, metadata)
-        entry = Entry(self._claim, data, flags, record=None)
-        yield from claims.store(self.api, [entry], ttl_s, metadata.cost_s)
+            data, flags = api.values.encode(value, self.encoded_key)
+            data, flags = yield from api.compress(data, flags, metadata)
+            data, flags = api.build_entry(data, flags, metadata)
+            size_bytes = data.size_bytes if isinstance(data, Large) else len(data)
+            entry = Entry(self._claim, data, flags, record=None)
+            writes.append(EncodedResult(0, entry, metadata, size_bytes, record=None))
+
+            store_once = partial(writer.store, writes)
+            yield from lock_state.store_with_retries(api, store_once, metadata.cost_s)
+        except TierclusterError as error:
+            if isinstance(error, CannotWrite):
+                self.encoding_error = error
+            if writes and writer.defer(writes, error, on_done=lock_state.give_up):
+                return Status.DEFERRED
+            self._report_error(error, metadata.cost_s)
+            return Status.NOT_STORED
         return Status.STORED if self._claim.state is State.STORED else Status.SUPERSEDED

@@ -32,6 +32,7 @@ from tiercluster.memoize.inputs.active_watches import innermost_watch, record_ca
 from tiercluster.operations.operations import GetOp
 from tiercluster.operations.steps import Just, Procedure, with_one_timeout
 from tiercluster.procedures.api import Api
+from tiercluster.procedures.tags import UnreadToken
 from tiercluster.values.envelopes import MAX_TAGS, Envelope, Metadata, Tokens, tag_ids
 from tiercluster.values.keys import Key, fallback_tag_id
 
@@ -102,7 +103,7 @@ class Inheritance:
 
     Attributes:
         hidden_inputs: What the run has used, but its result cannot inherit.
-        is_complete: False if some tokens could not be read.
+        is_complete: False if the tokens may not cover all that the run has used.
     """
 
     def __init__(self, source: Source, is_untracked: Callable[[str], bool] | None) -> None:
@@ -119,7 +120,7 @@ class Inheritance:
 
         # The inherited tags, each with its token: a random value that an invalidation changes.
         self._tokens: dict[bytes, bytes] = {}
-        self.is_complete = True  # False once a token could not be read
+        self.is_complete = True
 
         # Each inner call also has an automatic tag. These are counted, since room is limited.
         self._call_tags_by_function: dict[CallTags, set[bytes]] = {}
@@ -186,13 +187,14 @@ class Inheritance:
         record_cached_call(sys._getframe())
         record_inner_function(source.function, sys._getframe())
 
-        if not self.is_complete:  # An earlier read has failed, so our result will not be stored.
+        if not self.is_complete:  # Our result will not be stored anyway.
             return
         if not self._can_inherit_from(source):
             return
 
         # Besides the user's tags, there are automatic ones, which ``price.invalidate()`` changes.
-        needed_ids = [tag_id for tags_of_call in tags for tag_id in tag_ids(tags_of_call)]
+        user_ids = [tag_id for tags_of_call in tags for tag_id in tag_ids(tags_of_call)]
+        needed_ids = list(user_ids)
         if source.call_tags is not None:
             needed_ids += self._choose_call_tags(source.call_tags, calls)
         unread_ids = [tag_id for tag_id in dict.fromkeys(needed_ids) if not self._has_token(tag_id)]
@@ -201,8 +203,17 @@ class Inheritance:
 
         # Limit the size of the request. A result with even more tags could not be stored anyway.
         ids_to_read = unread_ids[: 2 * MAX_TAGS]
-        tokens = yield from self._read_current_tokens(ids_to_read)  # None if that fails
-        self.add_tokens(source, tokens or (), is_complete=tokens is not None)
+        tokens = yield from self._read_current_tokens(ids_to_read)
+        if tokens is None:
+            # The cache is down. After the run, a token can still show that its tag has not been
+            # invalidated since now, if it is old enough. Of the automatic tags, only the one for
+            # any call is created in advance.
+            if source.call_tags is not None:
+                user_ids.insert(0, source.call_tags.any)
+            unread_token = UnreadToken(needed_since=monotonic())
+            distinct_ids = list(dict.fromkeys(user_ids))[: 2 * MAX_TAGS]
+            tokens = tuple((tag_id, unread_token) for tag_id in distinct_ids)
+        self.add_tokens(source, tokens)
 
     def add_tokens(
         self, source: Source, tokens: Iterable[tuple[bytes, bytes]], is_complete: bool = True
@@ -292,8 +303,9 @@ class Inheritance:
     def _read_current_tokens(self, ids: Sequence[bytes]) -> Procedure[Tokens | None]:
         api = self._source.api
         read = with_one_timeout(api.tags.add_tokens_by_id(ids, _OPTIONAL, persist=False))
+        consequence = "the tags of a nested call could not be read"
         metadata = yield from api.errors.best_effort(
-            api.circuit_breaker.guard(read), fallback=None, subject=self._source.name
+            api.circuit_breaker.guard(read), None, consequence, subject=self._source.name
         )
         return None if metadata is None else metadata.tokens
 

@@ -21,7 +21,7 @@ class Status(Enum):
     ALREADY_CACHED = auto()  # another caller has stored one, so ours was not computed
     STORED = auto()
     DEFERRED = auto()  # to be stored when the outage is over
-    SUPERSEDED = auto()  # not stored, only because its key has changed during the computation
+    SUPERSEDED = auto()  # not stored, because its key has changed meanwhile, or may have
     UNPREPARED = auto()  # not stored, because claiming its key or reading its tags had failed
     NOT_STORED = auto()  # for any other reason
 

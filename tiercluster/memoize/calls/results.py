@@ -5,8 +5,8 @@
 
 If another caller is computing the same result, a *backup claim* holds a further variant of the key.
 
-A failure of the cluster, at any of these steps, only leaves the result uncached. But if an outage
-begins after the first two, a costly result is kept, and stored under its claim when that is over.
+A failure of the cluster, at any of these steps, never fails the call. `result_writer` makes up for
+the failed steps if the result is costly: after the run, or else when the outage is over.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
-from tiercluster.errors import SerializationError, TierclusterError
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import AccessDenied, SerializationError, TierclusterError
 from tiercluster.memoize import switches
 from tiercluster.memoize.caveats import RUNS_UNCACHED, Caveat
 from tiercluster.memoize.inputs.input_checks import double_inputs
@@ -30,10 +31,12 @@ from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import draft_of
 from tiercluster.operations.steps import Procedure
 from tiercluster.procedures.api import Api
-from tiercluster.procedures.circuit_breaker import is_outage
-from tiercluster.procedures.error_policy import NOT_CACHED
+from tiercluster.procedures.circuit_breaker import MIN_TIMEOUT_SHARE, is_outage
+from tiercluster.procedures.tags import UnreadToken, has_unread_token
+from tiercluster.procedures.unstored import LONG_RUN_S
 from tiercluster.values.encodings import COSTLY_S
-from tiercluster.values.envelopes import Large, Metadata, Tokens
+from tiercluster.values.envelopes import MAX_TAGS, Large, Metadata, Tokens, tag_ids
+from tiercluster.values.keys import Key
 from tiercluster.values.result_keys import ResultKey
 
 from . import claims, item_results
@@ -43,7 +46,7 @@ from .history import FunctionHistory
 from .inheritance import Inheritance, Source, add_inherited
 from .outcomes import Outcome, Status
 from .previews import preview_arguments
-from .result_writer import EncodedResult, ResultWriter
+from .result_writer import INVALIDATED, MAY_BE_INVALIDATED, EncodedResult, ResultWriter
 from .runs import Exclusions
 from .single_flight import LockState
 from .variants import Variants
@@ -125,7 +128,7 @@ class StoreContext:
     has_previews: bool
     hidden_types: tuple[type, ...]
 
-    def report_refusal(self, error: TierclusterError) -> Procedure[str]:
+    def report_refusal(self, error: TierclusterError, cost_s: float = 0.0) -> Procedure[str]:
         """Report why a run's result cannot be stored, also in listings, and return the reason."""
         if isinstance(error, NoKey):
             yield from self.explainer.catalog.record_uncached_call(error.brief)
@@ -136,21 +139,16 @@ class StoreContext:
             yield from self.explainer.catalog.record_uncached_call(brief)
 
         if not isinstance(error, HasHiddenInputs):
-            return self._log_not_stored(error)
+            return self._log_not_stored(error, cost_s)
         self.keys.caveats.add(Caveat(RUNS_UNCACHED, error.why))
         return error.why
 
-    def report_not_stored(self, value: Any, error: TierclusterError) -> Outcome:
-        """Log the error that keeps a result from being stored, and return the call's outcome."""
-        # The log shows only the first of many errors, so keep the reason for `explain`.
-        return Outcome(value, Status.NOT_STORED, reason=self._log_not_stored(error))
-
-    def _log_not_stored(self, error: TierclusterError) -> str:
+    def _log_not_stored(self, error: TierclusterError, cost_s: float) -> str:
         """Log the error that keeps a result from being stored, and return its message."""
         if isinstance(error, NoKey):  # its message repeats the name of the function
             error = SerializationError(error.why)
         if not isinstance(error, ChangedArgument):  # which has a warning of its own
-            self.api.swallowed.note(error, NOT_CACHED, self.keys.name)
+            self.api.swallowed.note_unstored(error, self.keys.name, cost_s=cost_s)
         return str(error)
 
 
@@ -189,6 +187,9 @@ class CacheFill:
 
         self._claims = list(existing_claims) or [Claim(context.api, call.key) for call in calls]
 
+        self._began_at = 0.0  # just before the function runs
+        self._has_unread_tokens = False  # whether a fault has left any result with an `UnreadToken`
+
         # If another caller is computing the same call, our result may need a second key. These are
         # the claims of such keys, by the index of the call.
         self._backup_claims: dict[int, Claim] = {}
@@ -223,7 +224,7 @@ class CacheFill:
         """Return whether the keys can be claimed, and the tags read, now."""
         metadata = yield from claims.withdraw_on_error(self._claims, self._prepare())
         yield from claims.withdraw(self._claims)
-        return None not in metadata
+        return None not in metadata and not self._has_unread_tokens
 
     def _run(self, compute: Computation) -> Procedure[list[Outcome]]:
         """Claim the keys, run the function, and store its results. Return each call's outcome."""
@@ -234,7 +235,10 @@ class CacheFill:
             backups = list(self._backup_claims.values())
             computation = self._compute_with_backup_claims(computation)
             computation = claims.withdraw_on_error(backups, computation)
+        self._began_at = monotonic()
         results = yield from computation
+        if self._has_unread_tokens or None in metadata:
+            results = yield from self._salvage(results)
 
         writes, outcomes = yield from self._encode_all(results)
         for positions in claims.group_into_requests([write.entry for write in writes]):
@@ -273,6 +277,8 @@ class CacheFill:
             failure = Outcome(None, Status.NOT_STORED, reason)
         elif not inheritance.is_complete:
             failure = Outcome(None, Status.UNPREPARED)
+        if not inheritance.is_complete or (inherited_tags and has_unread_token(inherited_tags)):
+            self._has_unread_tokens = True
 
         # They must not outlive the results that they have used. If an entry of ``untracked=`` has
         # applied, then removing that entry also causes a miss.
@@ -293,7 +299,7 @@ class CacheFill:
         If a key or a tag is invalidated during the run, the result will then not be served.
 
         Returns:
-            The metadata to store with each call's result, or None where either step has failed.
+            The metadata to store with each call's result; None where a failure rules that out.
         """
         keys = self._context.keys
         if self._context.source.has_tags:
@@ -324,7 +330,103 @@ class CacheFill:
             )
             if chunk_metadata is not None:
                 metadata_by_index.update(zip(chunk, chunk_metadata, strict=True))
-        return [metadata_by_index.get(index) for index in range(len(self._calls))]
+        if len(metadata_by_index) == len(self._calls):
+            yield from self._create_witnesses()
+            return [metadata_by_index[index] for index in range(len(self._calls))]
+
+        unread_token = UnreadToken(needed_since=monotonic())
+        return [
+            metadata_by_index.get(index) or self._postpone(claim, tags[index], unread_token)
+            for index, claim in enumerate(self._claims)
+        ]
+
+    def _create_witnesses(self) -> Procedure[None]:
+        """Create the entries that can later show that a fault has hidden no invalidation."""
+        api = self._api
+        call_tags = self._context.source.call_tags
+        assert call_tags is not None
+        (key,) = api.tags.encode_keys([call_tags.any])
+
+        # The call can do without them, so their requests get too little time to open the breaker.
+        timeout_s = 0.8 * MIN_TIMEOUT_SHARE * api.options.timeout
+        return api.circuit_breaker.witnesses.create_if_due(api.space, key, timeout_s)
+
+    # --- calls that a fault has kept from claiming their keys or reading their tags ---------------
+
+    @property
+    def _call_tag(self) -> bytes | None:
+        """The tag that can stand in for a claim, because every invalidation of a call deletes it.
+
+        A key of the user's may be deleted without it, and a refresh ends by deleting it.
+        """
+        call_tags = self._context.source.call_tags
+        has_default_keys = self._context.keys.scheme.has_variants
+        if call_tags is None or not has_default_keys or not self._is_miss:
+            return None
+        return call_tags.any if self._api.circuit_breaker.witnesses.is_enabled else None
+
+    def _postpone(self, claim: Claim, tags: Sequence[Key], token: UnreadToken) -> Metadata | None:
+        """Return the metadata with which a call can be prepared after its run, if it can be."""
+        ids = list(tag_ids(tags))
+        if not claim.is_taken:
+            if self._call_tag is None or isinstance(claim.failure, AccessDenied):
+                return None
+            ids.append(self._call_tag)
+        if len(ids) > MAX_TAGS:
+            return None
+
+        self._has_unread_tokens = True
+        return self._context.base_metadata._replace(tokens=tuple((each, token) for each in ids))
+
+    def _salvage(self, results: RunResults) -> Procedure[RunResults]:
+        """After a run that could not be prepared, keep the costly results and claim their keys."""
+        api = self._api
+        cost_s = monotonic() - self._began_at
+        salvaged = list(results)
+
+        unclaimed = {}
+        for index, result in enumerate(results):
+            if isinstance(result, Outcome) or not has_unread_token(result.metadata.tokens):
+                continue
+
+            # A changed key can be found only through a record that the run has just tried to store.
+            claim = self._claims[index]
+            is_findable = result.call.key == claim.key or not api.circuit_breaker.is_open
+            is_worth_saving = cost_s >= COSTLY_S or api.persists(result.metadata.persist)
+            if not (is_findable and is_worth_saving):
+                salvaged[index] = Outcome(result.value, Status.UNPREPARED)
+            elif not claim.is_taken:
+                unclaimed[index] = result
+
+        lost_indexes = [
+            index
+            for index, result in enumerate(salvaged)
+            if isinstance(result, Outcome) and result.status is Status.UNPREPARED
+        ]
+        if lost_indexes and (cost_s >= COSTLY_S or self._context.base_metadata.persist):
+            failure = self._claims[lost_indexes[0]].failure
+            api.circuit_breaker.unstored.report(
+                self._context.keys.name,
+                MAY_BE_INVALIDATED if failure is None or is_outage(failure) else str(failure),
+                cost_s=cost_s * len(lost_indexes) / len(results),
+                count=len(lost_indexes),
+            )
+
+        # If the cache is back, choose the variants as a miss does. Otherwise the keys stay.
+        if unclaimed and not api.circuit_breaker.is_open:
+            with suppress(TierclusterError):
+                calls = [result.call for result in unclaimed.values()]
+                choices = yield from self._context.variants.choose(calls, force_search=True)
+                new_claims = []
+                for (index, result), choice in zip(unclaimed.items(), choices, strict=True):
+                    if choice.cached is not None:
+                        salvaged[index] = Outcome(result.value, Status.SUPERSEDED)
+                        continue
+                    salvaged[index] = result._replace(call=choice.call)
+                    self._claims[index] = Claim(api, choice.call.key)
+                    new_claims.append(self._claims[index])
+                yield from claims.take(api, new_claims)
+        return salvaged
 
     # --- keys that another caller has claimed -----------------------------------------------------
 
@@ -408,7 +510,8 @@ class CacheFill:
                 try:
                     encoded = yield from self._encode(index, result)
                 except TierclusterError as error:
-                    reason = yield from self._context.report_refusal(error)
+                    cost_s = result.metadata.cost_s
+                    reason = yield from self._context.report_refusal(error, cost_s)
                     encoded = Outcome(result.value, Status.NOT_STORED, reason)
 
                 if isinstance(encoded, Outcome):  # it has failed
@@ -439,6 +542,11 @@ class CacheFill:
             holds_lock = self._lock_state.is_exclusive
             has_moved = yield from claim.move_to(choice.call.key, is_exclusive=holds_lock)
             if not has_moved:
+                cost_s = result.metadata.cost_s
+                if cost_s >= LONG_RUN_S:
+                    reason = str(claim.failure or INVALIDATED)
+                    unstored = self._api.circuit_breaker.unstored
+                    unstored.report(self._context.keys.name, reason, cost_s=cost_s)
                 return Outcome(result.value, Status.NOT_STORED)
             result = result._replace(call=choice.call)
 
@@ -604,11 +712,20 @@ class CacheFill:
         """Store results in one request, and return the outcome of each by the index of its call."""
         first = results[writes[0].call_index]  # all have the same code version and cost
         assert isinstance(first, Storable)
-        code_hashes = self._context.keys.scheme.symbols(first.call)
-        writer = ResultWriter(self._api, self._context.explainer, code_hashes, self._ttl_s)
 
         # Results that were quick to compute need not reach the disk before the reply is sent.
         is_quick = first.metadata.cost_s * len(self._calls) < COSTLY_S
+        writer = ResultWriter(
+            api=self._api,
+            function=self._context.keys.name,
+            ttl_s=self._ttl_s,
+            began_at=self._began_at,
+            is_costly=not is_quick,
+            has_unread_tokens=self._has_unread_tokens,
+            call_tag=self._call_tag,
+            explainer=self._context.explainer,
+            symbols=self._context.keys.scheme.symbols(first.call),
+        )
 
         # The next batch may then run before the reply has been read. But a further request would
         # be held up, and that batch must know whether records were stored.
@@ -657,19 +774,20 @@ class CacheFill:
         Returns:
             The outcome of each affected result, by the index of its call.
         """
-        outcomes = {}
-        for write in writes:
-            # A request can go to several nodes. If this result's node did answer, its claim has
-            # already ended as stored or rejected.
-            if not write.entry.claim.is_taken:
-                continue
+        # A request can go to several nodes. The claims on those that did answer have ended.
+        unstored = [write for write in writes if not write.entry.claim.has_ended]
+        if not unstored:
+            return {}
 
-            value = results[write.call_index].value
-            if is_outage(error) and writer.defer(write, on_done=self._lock_state.give_up):
-                outcomes[write.call_index] = Outcome(value, Status.DEFERRED)
-            else:
-                outcomes[write.call_index] = self._context.report_not_stored(value, error)
-        return outcomes
+        if writer.defer(unstored, error, on_done=self._lock_state.give_up):
+            outcome = Outcome(None, Status.DEFERRED)
+        else:
+            writer.report_failure(unstored, error)
+            outcome = Outcome(None, Status.NOT_STORED, reason=str(error))
+        return {
+            write.call_index: outcome._replace(value=results[write.call_index].value)
+            for write in unstored
+        }
 
 
 def _mark_as_not_stored(result: Storable | Outcome, failure: Outcome) -> Outcome:

@@ -26,13 +26,13 @@ from tiercluster.operations.operations import GetOp, PeekOp
 from tiercluster.operations.parts import read_manifest
 from tiercluster.operations.steps import Just, Procedure
 from tiercluster.procedures.api import Api
+from tiercluster.procedures.unstored import LONG_RUN_S
 from tiercluster.values.encodings import MANIFEST
 from tiercluster.values.envelopes import Envelope
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import MAX_VARIANTS
 from tiercluster.values.result_keys import variant_keys, with_variant
 
-LONG_RUN_S: Final = 1.0  # users notice when a result that took this long is computed again
 LARGE_RESULT_BYTES: Final = 4 * 2**20
 MAX_CALLS_PER_READ: Final = 256  # calls whose variants are asked for at once
 MAX_SAMPLED_CALLS: Final = 16  # items of a batch by which `Variants.detect_variants` judges all

@@ -37,7 +37,7 @@ class Inherited:
     """The tags and the expiry of the cached results that a loader has used.
 
     Attributes:
-        is_complete: False if some tokens could not be read.
+        is_complete: False if the tokens may not cover all of those results.
         expires_at: The monotonic time at which the first of those results expires.
     """
 

@@ -68,7 +68,7 @@ def test_everything_counts_once_and_for_the_namespace_of_its_user(used: ServedCl
         HOSTILE: (1, 0, 0),
         "": (30, 0, 0),
         "web": (2, 9, 1),  # with its tag
-        "functions": (1, 2, 1),
+        "functions": (2, 2, 1),  # with the tag of its function
         "jobs": (1, 0, 0),
     }
     assert found["models"]["bytes"] == pytest.approx(LARGE, abs=1024)
@@ -83,7 +83,7 @@ def test_the_table_has_the_largest_first_and_no_control_character(used: ServedCl
         ["models", "1"],
         ["\\x1b[2J\\x0a[bold]", "1"],
         ["(default)", "30"],
-        ["(other)", "4"],
+        ["(other)", "5"],
     ]
 
 
