@@ -97,6 +97,7 @@ class Database:
             that this process has stored, or None for a key that it has read and found absent.
         known_at_commit: This process's last commit. A later one makes ``known_headers`` invalid.
         log_limit_bytes: The size of the write-ahead log that triggers a checkpoint.
+        allowed_bytes: A size that the next size check accepts even on a nearly full disk.
         is_disk_nearly_full: Whether little space was free at the last `adjust_log_limit`.
         is_log_oversized: Whether the log was far too large at the last `is_current`.
     """
@@ -108,6 +109,7 @@ class Database:
         self.known_headers: dict[bytes, EntryHeader | None] = {}
         self.known_at_commit = 0
         self.log_limit_bytes = 0
+        self.allowed_bytes = 0
         self.is_disk_nearly_full = False
         self.is_log_oversized = False
         self.compressor = ZstdCompressor(level=1)
@@ -231,6 +233,10 @@ class Database:
         """Return the size of the database, including pages that are so far only in the log."""
         [(page_count,)] = self.query("PRAGMA page_count")
         return int(page_count) * PAGE_BYTES
+
+    def allow_size(self, size_bytes: int) -> None:
+        """Let the cache keep this size through the next size check; 0 ends that."""
+        self.allowed_bytes = size_bytes
 
     def refill_reserve(self) -> None:
         """Resize the file that reserves space for a full disk, to suit the database's size."""

@@ -300,6 +300,7 @@ class Engine:
         self.sweep_orphaned_files_if_due(timeout_s)
         capacity_bytes = self.run(eviction.compute_capacity, timeout_s)
         self.retry_if_disk_full(lambda: self.evict(capacity_bytes, timeout_s), timeout_s)
+        self.run(lambda database: database.allow_size(0), timeout_s)
         self.run(Database.refill_reserve, timeout_s)
 
     def evict(self, target_bytes: int, timeout_s: float) -> None:

@@ -28,6 +28,9 @@ from .rows import EntryHeader, parse_header
 from .transaction import ROW_OVERHEAD_BYTES, Transaction
 
 MIN_CACHE_BYTES: Final = 4 * 2**20
+# The pages that the database needs even for a single value. If that value left no room for them,
+# an eviction would remove all other entries, and then the value itself.
+MIN_DATABASE_BYTES: Final = 2**16
 MIN_EVICTED_BYTES: Final = 2**15  # rows share their pages, so a few rows would often free none
 
 # The limits of one transaction.
@@ -90,7 +93,7 @@ def compute_capacity(database: Database, uploaded_bytes: int = 0) -> int:
     # On a nearly full disk, the cache stops growing but does not shrink. Otherwise another program
     # that fills the disk, or a snapshot that keeps deleted files, would empty the cache.
     unchecked_bytes = state.written_bytes - state.written_bytes_at_size_check
-    size_at_last_check = used_bytes - unchecked_bytes
+    size_at_last_check = max(used_bytes - unchecked_bytes, database.allowed_bytes)
     allowed_by_disk = max(available_bytes - headroom_bytes, size_at_last_check, MIN_CACHE_BYTES)
 
     limit_bytes = database.folders.cap_to_memory_limit(state.limit_bytes)

@@ -35,9 +35,6 @@ from .markers import Marker
 from .value_files import PartReader
 
 MAX_VALUE_SHARE: Final = 0.8  # the largest share of the cache that one value may take
-# The pages that the database needs even for a single value. If that value left no room for them,
-# an eviction would remove all other entries, and then the value itself.
-MIN_DATABASE_BYTES: Final = 2**16
 MAX_OPEN_PARTS: Final = 16  # how many files a reader opens ahead of its position
 MAX_READ_BYTES: Final = 2**30  # that one system call is sure to read
 
@@ -159,13 +156,17 @@ class FileUpload:
         """
         capacity_bytes = eviction.compute_capacity(database, uploaded_bytes=self._uploaded_bytes)
         _check_size_limit(database, size_bytes)
-        if size_bytes + MIN_DATABASE_BYTES > capacity_bytes:
-            raise NotKept(NO_SPACE_MESSAGE)
 
         # Replacing an old value under the same key frees that value's space.
         old_header = entries.read_headers(database, [self._key]).get(self._key)
         freed_bytes = 0 if old_header is None else old_header.file_bytes
         added_bytes = max(size_bytes - freed_bytes, 0)
+
+        if size_bytes > _room_for_one_value(capacity_bytes):
+            if added_bytes > 0:
+                raise NotKept(NO_SPACE_MESSAGE)
+            # A nearly full disk stops the cache from growing, but this write does not grow it.
+            database.allow_size(database.used_bytes() + eviction.MIN_DATABASE_BYTES)
 
         if self._metadata.is_optional and not eviction.is_worth_storing(
             database,
@@ -210,12 +211,17 @@ class FileUpload:
         in_progress.marker.remove()
 
 
+def _room_for_one_value(capacity_bytes: int) -> int:
+    """Return the size of the largest value that fits beside the database's own pages."""
+    return capacity_bytes - eviction.MIN_DATABASE_BYTES
+
+
 def _check_size_limit(database: Database, size_bytes: int) -> None:
     """Raise ValueTooLarge if a value would take too large a share of the cache."""
     configured_limit = database.state.limit_bytes
     effective_limit = database.folders.cap_to_memory_limit(configured_limit)
     # In the smallest caches, the overhead leaves less than the usual share.
-    room_bytes = effective_limit - eviction.overhead_bytes(database) - MIN_DATABASE_BYTES
+    room_bytes = _room_for_one_value(effective_limit - eviction.overhead_bytes(database))
     max_value_bytes = min(MAX_VALUE_SHARE * effective_limit, room_bytes)
     if size_bytes <= max_value_bytes:
         return

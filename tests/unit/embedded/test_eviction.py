@@ -12,7 +12,15 @@ import pytest
 import tiercluster
 from tests.harness.locks import take_lock
 from tiercluster import Client
-from tiercluster.embedded import entries, eviction, handlers, markers, transfers, value_files
+from tiercluster.embedded import (
+    directory,
+    entries,
+    eviction,
+    handlers,
+    markers,
+    transfers,
+    value_files,
+)
 from tiercluster.embedded.engine import get_engine
 from tiercluster.errors import ValueTooLarge
 
@@ -170,6 +178,24 @@ def test_the_largest_value_that_the_disk_has_room_for_is_kept(
         value = value[:-4096]
     assert len(value) > 0.95 * capacity_bytes
     assert cache.get_many(["largest", "small"]) == {"largest": value, "small": 1}
+
+
+@pytest.mark.slow
+def test_the_only_large_value_can_be_overwritten_on_a_nearly_full_disk(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    size_bytes = 40 * 2**20
+    with tiercluster.local(place, size="1GiB", on_error="raise") as cache:
+        assert cache.set("large", os.urandom(size_bytes))
+        disk_bytes = size_of(place) + 3 * 2**20
+        monkeypatch.setattr(directory, "free_disk_bytes", lambda _: disk_bytes - size_of(place))
+
+        for _ in range(2):
+            value = os.urandom(size_bytes)
+            assert cache.set("large", value)
+            assert cache.set("small", 1)
+            assert cache.get("large") == value
+        assert not cache.set("large", value + bytes(2**20))
 
 
 def test_a_value_evicts_only_for_what_it_takes_on_disk(cache: Client) -> None:
