@@ -59,13 +59,16 @@ def fill_journal_disk(directory: Path) -> Path:
 class Ext4Disk:
     """An ext4 file system on a loop device, whose power can be cut."""
 
-    def __init__(self, image: Path, where: Path, size: str = "256M") -> None:
+    def __init__(
+        self, image: Path, where: Path, size: str = "256M", block_bytes: int | None = None
+    ) -> None:
         own_mounts()
         self.image = image
         self.where = where
         where.mkdir(parents=True, exist_ok=True)
         _run("truncate", "-s", size, str(image))
-        _run("mkfs.ext4", "-q", str(image))
+        block_options = [] if block_bytes is None else ["-b", str(block_bytes)]
+        _run("mkfs.ext4", "-q", *block_options, str(image))
         self.plug_in()
 
     def plug_in(self) -> None:

@@ -32,7 +32,7 @@ from tiercluster.common.clock import monotonic, unix_time
 from tiercluster.common.files import OpenFile, replace_file, write_all
 from tiercluster.common.formats import check_formats
 from tiercluster.platforms.clocks import boot_id
-from tiercluster.platforms.files import sync_data
+from tiercluster.platforms.files import allocate, sync_data
 from tiercluster.platforms.proc import has_open
 from tiercluster.platforms.range_locks import NEEDS_PINS, pin
 
@@ -68,6 +68,10 @@ OVERSIZED_LOG_DIVISOR: Final = 8  # if readers make it exceed 1/8 of the cache's
 SMALL_DATABASE_LOG_BYTES: Final = 4 * 2**20
 MIN_LOG_BYTES: Final = 2**17
 MAX_LOG_BYTES: Final = 128 * 2**20
+# SQLite maps the log's index in regions of this size, each for at least this much of the log.
+INDEX_REGION_BYTES: Final = 2**15
+LOG_BYTES_PER_REGION: Final = 4000 * PAGE_BYTES
+MAX_LOG_GROWTH_BYTES: Final = 64 * 2**20  # what one transaction is taken to add to the log
 LOG_STEP_BYTES: Final = 2**19  # see `Database.extend_log`
 
 # For each file, the offset of the byte whose lock tells SQLite that the file is in use.
@@ -115,6 +119,10 @@ class Database:
         self.compressor = ZstdCompressor(level=1)
         self.decompressor = ZstdDecompressor()
 
+        self._may_index_have_holes = False
+        self._log_index_descriptor: int | None = None
+        self._allocated_index_bytes = 0
+
         self._boot = _hash_boot_id()
         self._synced_commit = 0  # as last read from the file `synced`, where it only grows
         self._path = folders.directory.name / STORE_FOLDER / DATABASE_FILE
@@ -138,6 +146,12 @@ class Database:
         self._synced_file = resources.enter_context(FileIO(store / SYNCED_FILE, "r+"))
         synced_commit = self._read_synced_commit()
 
+        # SQLite allocates the log's index by writing one byte in each 4 KiB, and then maps it. With
+        # smaller blocks that leaves holes, and touching one on a full disk raises SIGBUS. So check
+        # that there is room for the part that SQLite fills at once, and allocate the rest for it.
+        has_small_blocks = _has_small_blocks(store)
+        if has_small_blocks:
+            _require_room_for_index(store)
         self._open_connection(resources)
         self._log_file = OpenFile(store / LOG_FILE, os.O_RDWR)  # `sync` may use it after `close`
         self._log_stat = self._log_file.stat()
@@ -154,6 +168,7 @@ class Database:
             )
 
         self.adjust_log_limit()
+        self._may_index_have_holes = has_small_blocks
 
     def _open_connection(self, resources: ExitStack) -> None:
         """Connect to SQLite, and duplicate the locks by which it marks its files as in use.
@@ -175,6 +190,8 @@ class Database:
         for file_name, lock_offset in _IN_USE_LOCK_OFFSETS.items():
             file = closed_last.enter_context(FileIO(store / file_name, "r+"))
             resources.enter_context(pin(file.fileno(), lock_offset))
+            if file_name == LOG_INDEX_FILE:
+                self._log_index_descriptor = file.fileno()
 
     def close(self) -> None:
         """Close the connection. If it was the last one, SQLite checkpoints the log and syncs."""
@@ -243,6 +260,18 @@ class Database:
         self.folders.refill_reserve(self._database_bytes())
 
     # --- the log --------------------------------------------------------------------------------
+
+    def allocate_log_index(self) -> None:
+        """Before a write, allocate the log's index where SQLite would leave holes; see `_open`."""
+        if not self._may_index_have_holes or self._log_index_descriptor is None:
+            return
+
+        growth_bytes = min(self.folders.free_bytes(), MAX_LOG_GROWTH_BYTES)
+        region_count = 1 + (self._log_file.stat().st_size + growth_bytes) // LOG_BYTES_PER_REGION
+        needed_bytes = region_count * INDEX_REGION_BYTES
+        if needed_bytes > self._allocated_index_bytes:
+            allocate(self._log_index_descriptor, 0, needed_bytes)
+            self._allocated_index_bytes = needed_bytes
 
     def sync(self) -> None:
         """Wait until all commits so far are on disk. This needs no lock of any kind."""
@@ -345,6 +374,26 @@ def _default_size_limit(folder: Path) -> int:
     """Return the size limit of a new cache: a share of the free space, within fixed bounds."""
     share_bytes = free_disk_bytes(folder) // FREE_SPACE_DIVISOR
     return min(max(share_bytes, MIN_DEFAULT_SIZE_BYTES), MAX_DEFAULT_SIZE_BYTES)
+
+
+def _has_small_blocks(folder: Path) -> bool:
+    """Return whether the blocks of a folder's file system are smaller than SQLite assumes."""
+    return 0 < getattr(folder.stat(), "st_blksize", PAGE_BYTES) < PAGE_BYTES
+
+
+def _require_room_for_index(store: Path) -> None:
+    """Raise OSError unless the first region of the log's index has its blocks, or can get them.
+
+    This tries to allocate them in another file, because a quota does not show in the free space.
+    """
+    with suppress(FileNotFoundError):
+        if 512 * (store / LOG_INDEX_FILE).stat().st_blocks >= INDEX_REGION_BYTES:
+            return
+
+    trial_path = store / f"trial-{os.getpid()}"
+    with FileIO(trial_path, "w") as trial:
+        trial_path.unlink()
+        allocate(trial.fileno(), 0, 2 * INDEX_REGION_BYTES)
 
 
 def _connect(path: Path) -> Connection:

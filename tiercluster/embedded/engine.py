@@ -250,6 +250,7 @@ class Engine:
                 # Make writers wait, or overlapping readers would let the log grow without end.
                 raise LockBusy
 
+            database.allocate_log_index()
             transaction = Transaction(database)
             result = transaction.run(make_changes)
             if transaction.needs_sync:
