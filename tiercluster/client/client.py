@@ -116,8 +116,9 @@ class Client(BaseClient[Connection]):
             results of cached functions are kept in the cache of `tiercluster.local`, unless the
             cluster runs on this machine, or that cache is on a tmpfs or in a container's own
             layer. A directory on a local disk keeps them in any case, and also each value that is
-            read. All processes of a user can share it. False keeps no copies. If a copy cannot be
-            used, the read goes to the cluster.
+            read. All processes of a user can share it. False keeps no copies, and neither does any
+            client while ``TIERCLUSTER_DISK_CACHE`` is ``off``. If a copy cannot be used, the read
+            goes to the cluster.
         disk_cache_size: The maximum total size of those copies, in bytes or as a string.
         persist: Whether values survive a crash of all the nodes that store them. A call or a cached
             function can override this. With None, a value is persistent if it took a second or

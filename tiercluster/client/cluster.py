@@ -52,6 +52,8 @@ from .background import EVENTS_POLL_INTERVAL_S, EVENTS_RETRY_DELAY_S
 if TYPE_CHECKING:
     from tiercluster.cluster.protocol.node_status import NodeStatus, SlotStatus
 
+from .copy_cleanup import CopyCleanup
+
 _log = logging.getLogger("tiercluster")
 
 
@@ -70,6 +72,7 @@ def make_cluster_store(
         check_timeout(timeout),
         client_keys,
         create_copies=partial(_create_copies, disk_cache),
+        copy_remover=None if disk_cache is None else CopyCleanup(disk_cache),
         copies_all_reads=disk_cache is not None and disk_cache.directory is not None,
     )
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Any, Unpack
 
-from tiercluster.operations.options import arguments_of_environment
+from tiercluster.operations.options import with_environment
 
 from .client import Client
 from .local import TIMEOUT_S, async_local, local
@@ -81,7 +81,7 @@ def _apply_environment(defaults: ClientOptions) -> dict[str, Any]:
     if unknown_names:
         raise TypeError(f"a client takes no argument {min(unknown_names)!r}")
 
-    return {"timeout": TIMEOUT_S, **defaults, **arguments_of_environment(os.environ)}
+    return {"timeout": TIMEOUT_S, **with_environment(defaults)}
 
 
 def _select_local_options(arguments: dict[str, Any]) -> dict[str, Any]:

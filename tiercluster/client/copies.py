@@ -17,6 +17,7 @@ import os
 import threading
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
@@ -83,6 +84,10 @@ class LocalCopies:
                 )
                 self._cluster.keep_inline_limit()
             self._has_decided = True
+
+            if self._store is not None:
+                with suppress(DiskCacheError):  # The first use of the store reports any failure.
+                    yield from self._run(self._store.remove_unused)
         return self._store
 
     def _choose_default_directory(self) -> Path | None:
@@ -134,7 +139,7 @@ class LocalCopies:
 
         # The copy's checksums depend on the id, so the id is chosen before the upload begins.
         new_id = value_id(key, os.urandom(ID_BYTES))
-        new_copy = NewCopy(store, describe_copy(key, new_id, value.size_bytes))
+        new_copy = NewCopy(store, describe_copy(key, new_id, value.size_bytes), key)
         is_in_files = False
 
         def write_copy() -> None:
@@ -179,7 +184,7 @@ class LocalCopies:
 
         manifest = download.manifest
         copy = describe_copy(download.encoded_key, manifest.id, manifest.value_bytes)
-        new_copy = NewCopy(store, copy)
+        new_copy = NewCopy(store, copy, download.encoded_key)
         try:
             mapped = yield from self._find_or_reserve(store, copy, new_copy, is_writable)
             if mapped is not None:

@@ -32,10 +32,10 @@ from tiercluster.operations.options import (
     OnError,
     OnErrorName,
     Options,
-    arguments_of_environment,
     arguments_of_url,
     disk_cache_options,
     make_options,
+    with_environment,
 )
 from tiercluster.operations.steps import Procedure, Resume
 from tiercluster.procedures.api import Api
@@ -177,7 +177,7 @@ class BaseClient[C: Connection | AsyncConnection](StandsFor):
         self._configure(options, swallowed, options.namespace)
         self._owns_connection = True
 
-        if cluster_store is not None and disk_cache:
+        if cluster_store is not None and disk_options is not None and disk_options.directory:
             cluster_store.on_disk_error = partial(
                 self._swallowed.note, consequence="the value is read from the cluster instead"
             )
@@ -278,12 +278,12 @@ class BaseClient[C: Connection | AsyncConnection](StandsFor):
 
         Args:
             **defaults: Arguments of `Client`, which apply unless a variable overrides them.
+                Only ``disk_cache=False`` is never overridden.
 
         Raises:
             ValueError: A variable has an invalid value.
         """
-        arguments: dict[str, Any] = {**defaults, **arguments_of_environment(os.environ)}
-        return cls(**arguments)
+        return cls(**with_environment(defaults))
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._store.location!r}, namespace={self.namespace!r})"

@@ -93,6 +93,7 @@ class ClusterStore(Store):
         keys: CurveKeys | None = None,
         *,
         create_copies: Callable[[ClusterStore], Copies | None] = lambda _store: None,
+        copy_remover: interface.CopyRemover | None = None,
         copies_all_reads: bool = False,
     ) -> None:
         self.seeds = seeds
@@ -102,6 +103,7 @@ class ClusterStore(Store):
         self._medium_value_access = replace(self.access, uploads=UploadQueue())
 
         self.on_disk_error: Callable[[TierclusterError], None] | None = None
+        self.copy_remover = copy_remover
         self._create_copies = create_copies
         self._copies_all_reads = copies_all_reads  # and not only the results of cached functions
         self._copies: Copies | None = None  # created for the first value that may have a copy
@@ -200,6 +202,8 @@ class ClusterStore(Store):
         self.access.channels.close()
         if self._copies is not None:
             self._copies.close()
+        if self.copy_remover is not None:
+            self.copy_remover.close()
 
     def _keep_newest_router(self, *routers: Router | None) -> None:
         candidates = [router for router in (*routers, self._router) if router is not None]

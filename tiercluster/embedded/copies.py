@@ -2,7 +2,8 @@
 
 A copy is an internal entry with one uncompressed file. Its key is a hash of the value's key, so a
 new value replaces the copy of the old one. Its id is that of the cluster's manifest, which is new
-for each write. The id is part of every checksum, so no file can pass for another value's copy.
+for each write. The id is part of every checksum, so no file can pass for another value's copy. The
+entry records the value's key in place of a trace, so that a delete by prefix can find the copy.
 
     remove the old copy, and evict other copies --> lock a marker, and allocate the file
         --> write the file --> store the entry
@@ -15,36 +16,34 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Iterable
-from contextlib import ExitStack, suppress
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from errno import EDQUOT, ENOSPC
 from functools import partial
 from pathlib import Path
 from random import SystemRandom
 from typing import Final, NamedTuple
-
-from xxhash import xxh3_128_digest
 
 from tiercluster.common.files import OpenFile
 from tiercluster.common.units import short_size
 from tiercluster.operations.interface import NotKept
 from tiercluster.operations.local_directory import OLD_COPIES
 from tiercluster.operations.part_files import DamagedFile, PartFile, file_bytes
-from tiercluster.operations.parts import ID_BYTES, Manifest, Part, bytes_of, manifest_in, pieces
+from tiercluster.operations.parts import ID_BYTES, Manifest, Part, bytes_of, pieces
 from tiercluster.values.encodings import MANIFEST, RAW
-from tiercluster.values.envelopes import NO_METADATA, in_envelope
-from tiercluster.values.keys import namespaced_key
+from tiercluster.values.envelopes import Metadata, in_envelope
 from tiercluster.values.pieces import Piece
 
-from . import entries, eviction, value_files
+from . import copy_entries, entries, eviction, value_files
 from .connection import EmbeddedConnection
+from .copy_entries import CopyUsage, FindCopies, id_of, modified_at_ns
 from .database import Database
 from .directory import CacheFolders
-from .engine import get_engine, reraise_if_from_signal_handler
+from .engine import DiskFull, get_engine, reraise_if_from_signal_handler
 from .markers import Marker, is_marker_held
 from .rows import EntryHeader
 from .transaction import Transaction
 
-KEY_PREFIX: Final = namespaced_key(b"\0copies", b"")
 LOCK_TIMEOUT_S: Final = 1.0  # for a process that has locked the cache, and makes no progress
 # Other programs are left 1/SPARE_SPACE_DIVISOR of the file system, but at most MAX_SPARE_BYTES.
 SPARE_SPACE_DIVISOR: Final = 20
@@ -54,7 +53,7 @@ MAX_EVICTION_ROUNDS: Final = 3  # for one copy, since other processes may take t
 
 def describe_copy(encoded_key: bytes, value_id: bytes, size_bytes: int) -> Part:
     """Return the description of a copy: a single part that spans the whole value."""
-    key = KEY_PREFIX + xxh3_128_digest(encoded_key)
+    key = copy_entries.key_of_copy(encoded_key)
     return Part(value_id, number=0, offset=0, size_bytes=size_bytes, key=key)
 
 
@@ -102,7 +101,7 @@ class CopyStore:
 
     def last_write_ns(self, copy: Part) -> int:
         """Return a time that changes whenever the writer of an unfinished copy makes progress."""
-        return _modified_at_ns(self._engine.folders(LOCK_TIMEOUT_S).files / copy.name)
+        return modified_at_ns(self._engine.folders(LOCK_TIMEOUT_S).files / copy.name)
 
     def remove_unfinished(self, copy: Part) -> None:
         """Take a copy away from a writer that has stalled, so that no other read waits for it."""
@@ -140,7 +139,7 @@ class CopyStore:
             engine.write_without_sync(partial(self._make_room, copy), LOCK_TIMEOUT_S)
         return engine.run_locked(create_if_it_fits, LOCK_TIMEOUT_S)
 
-    def add_entry(self, copy: Part, file: OpenFile) -> None:
+    def add_entry(self, copy: Part, file: OpenFile, original_key: bytes) -> None:
         """Store the entry of a copy whose file is complete, unless the file has been removed."""
         part_bytes = bytes_of(len(pieces(0, copy.size_bytes)))
         manifest = Manifest(RAW, copy.size_bytes, part_bytes, copy.id)
@@ -150,12 +149,43 @@ class CopyStore:
                 return
             old_header = transaction.find_unexpired([copy.key]).get(copy.key)
             if old_header is not None:
-                if _id_of(old_header) == copy.id:
+                if id_of(old_header) == copy.id:
                     return  # The entry names our file, which its removal would delete.
                 transaction.remove(old_header)
-            transaction.add_copy(copy.key, in_envelope(manifest.pack(), MANIFEST, NO_METADATA))
+            copy_entries.mark_as_having_copies(transaction.database)
+            entry = in_envelope(manifest.pack(), MANIFEST, Metadata(trace=original_key))
+            transaction.add_copy(copy.key, entry)
 
         self._engine.write_without_sync(add, LOCK_TIMEOUT_S)
+
+    # --- cleaning up ------------------------------------------------------------------------------
+
+    def measure(self) -> CopyUsage:
+        return CopyUsage.of(self._engine.run(copy_entries.find_all, LOCK_TIMEOUT_S))
+
+    def remove(self, find: FindCopies = copy_entries.find_all) -> CopyUsage:
+        """Remove the copies that ``find`` returns, and return how much they took."""
+        return self._engine.remove_copies(find, LOCK_TIMEOUT_S)
+
+    def remove_unused(self) -> None:
+        self._engine.remove_unused_copies(LOCK_TIMEOUT_S)
+
+    @contextmanager
+    def removing_all_if_refused(self) -> Iterator[None]:
+        """Remove all copies if the disk refuses a write in this block, and raise the error.
+
+        No copy is begun unless the disk reports room for it. So a refusal means a quota, or another
+        program that is filling the disk. Either way, the user needs the space more than we do.
+        """
+        try:
+            yield
+        except OSError as error:  # `DiskFull` and `NotKept` are OSErrors too.
+            cause = error.__cause__ if isinstance(error, NotKept) else error
+            is_out_of_space = isinstance(cause, OSError) and cause.errno in (ENOSPC, EDQUOT)
+            if is_out_of_space or isinstance(error, DiskFull):
+                with suppress(OSError):
+                    self.remove()
+            raise
 
     # --- room -------------------------------------------------------------------------------------
 
@@ -163,7 +193,7 @@ class CopyStore:
         """Return how many bytes must be evicted before a new copy fits; 0 or less if it does."""
         folders = database.folders
         unfinished_bytes = _count_unfinished_bytes(folders)
-        stored_bytes = sum(header.file_bytes for header in _list_copies(database))
+        stored_bytes = sum(header.file_bytes for header in copy_entries.find_all(database))
         spare_bytes = shutil.disk_usage(folders.store).total // SPARE_SPACE_DIVISOR
 
         room_bytes = min(
@@ -184,14 +214,14 @@ class CopyStore:
         old_header = transaction.find_unexpired([copy.key]).get(copy.key)
         if old_header is not None:
             transaction.remove(old_header)
-            if _id_of(old_header) == copy.id:
+            if id_of(old_header) == copy.id:
                 # Its file is gone already. Files are deleted after the lock has been released, when
                 # another writer of this copy may have created a new one with the same name.
                 transaction.obsolete_files.clear()
             return
 
         missing_bytes = self._missing_bytes(database, copy)
-        candidates = _list_copies(database)
+        candidates = copy_entries.find_all(database)
         if missing_bytes > sum(header.file_bytes for header in candidates):
             raise NotKept(
                 f"no room for a value of {short_size(copy.size_bytes)}: disk_cache_size is "
@@ -200,8 +230,7 @@ class CopyStore:
             )
 
         def last_use_ns(header: EntryHeader) -> int:
-            name = copy._replace(id=_id_of(header)).name
-            return _modified_at_ns(database.folders.files / name)
+            return modified_at_ns(copy_entries.path_of(database, id_of(header)))
 
         # Evict the less recently used of two random copies. With exact LRU, a loop over slightly
         # more data than fits would never hit. See Psounis and Prabhakar, INFOCOM 2001.
@@ -254,8 +283,9 @@ class NewCopy:
     Any thread may call `close` at any time. It never waits, and makes the other methods fail.
     """
 
-    def __init__(self, store: CopyStore, copy: Part) -> None:
+    def __init__(self, store: CopyStore, copy: Part, original_key: bytes) -> None:
         self._store = store
+        self._original_key = original_key
         self._copy = copy
         self._is_closed = False
         self._keeps_file = False
@@ -263,7 +293,8 @@ class NewCopy:
 
     def reserve(self) -> bool:
         """Allocate the copy's file, and return True, unless another writer is ahead."""
-        unfinished = self._store.create_file(self._copy)
+        with self._store.removing_all_if_refused():
+            unfinished = self._store.create_file(self._copy)
         if unfinished is None:
             return False
 
@@ -275,13 +306,15 @@ class NewCopy:
     def write(self, start: int, buffers: Iterable[Piece]) -> None:
         """Write whole pieces of the value at the offset ``start``, as `PartFile.write` does."""
         unfinished = self._get_unfinished()
-        PartFile(self._copy, unfinished.file.descriptor).write(start, buffers)
+        with self._store.removing_all_if_refused():
+            PartFile(self._copy, unfinished.file.descriptor).write(start, buffers)
 
     def publish(self) -> None:
         """Make the complete copy available to all processes."""
         unfinished = self._get_unfinished()
         PartFile(self._copy, unfinished.file.descriptor).seal()
-        self._store.add_entry(self._copy, unfinished.file)
+        with self._store.removing_all_if_refused():
+            self._store.add_entry(self._copy, unfinished.file, self._original_key)
         self._keeps_file = True
 
     def map(self, *, is_writable: bool) -> memoryview:
@@ -315,23 +348,10 @@ class NewCopy:
             raise NotKept("the copy was abandoned") from None
 
 
-def _list_copies(database: Database) -> list[EntryHeader]:
-    in_range = f"{entries.USE_KEY_INDEX} AND key >= ? AND key < ?"
-    return entries.select_headers(
-        database, in_range, KEY_PREFIX, entries.prefix_upper_bound(KEY_PREFIX)
-    )
-
-
-def _id_of(header: EntryHeader) -> bytes:
-    """Return the id of the value of which an entry is a copy."""
-    manifest = manifest_in(header.value_prefix, header.flags)
-    return b"" if manifest is None else manifest.id
-
-
 def _is_stored(database: Database, copy: Part) -> bool:
     """Return whether a copy has its entry and its file."""
     header = entries.read_headers(database, [copy.key]).get(copy.key)
-    if header is None or _id_of(header) != copy.id:
+    if header is None or id_of(header) != copy.id:
         return False
     return os.path.lexists(database.folders.files / copy.name)
 
@@ -361,13 +381,5 @@ def _remove_old_folder(database: Database) -> None:
     Clients of that release may still be running, and should not lose their copies again and again.
     """
     folder = database.folders.directory.path / OLD_COPIES
-    if folder.exists() and not _list_copies(database):
+    if folder.exists() and not copy_entries.find_all(database):
         shutil.rmtree(folder, ignore_errors=True)
-
-
-def _modified_at_ns(path: Path) -> int:
-    """Return a file's modification time. A missing file counts as the oldest."""
-    try:
-        return path.lstat().st_mtime_ns
-    except FileNotFoundError:
-        return 0

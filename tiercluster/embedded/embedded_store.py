@@ -23,8 +23,9 @@ from tiercluster.values.encodings import COSTLY_S, IN_SECTIONS
 from tiercluster.values.envelopes import Large, Metadata
 from tiercluster.values.keys import Space, scope_of
 
-from . import entries, eviction, value_files
+from . import copy_entries, entries, eviction, value_files
 from .connection import EmbeddedConnection, SizeLimit
+from .copy_entries import CopyUsage
 from .database import Database
 from .directory import DAMAGED_FOLDER
 from .engine import Engine
@@ -52,8 +53,9 @@ class Usage(NamedTuple):
 
     Attributes:
         entries: The number of live entries in users' namespaces.
-        files: The number of values that are stored as files.
+        files: The number of values that are stored as files, including copies.
         processes: The number of processes that have the store open, including this process.
+        copies: The number of copies of a cluster's values, which take ``copies_bytes``.
     """
 
     entries: int
@@ -62,6 +64,8 @@ class Usage(NamedTuple):
     free_disk_bytes: int
     files: int
     processes: int
+    copies: int
+    copies_bytes: int
 
 
 class EmbeddedStore(Store):
@@ -450,6 +454,7 @@ def _measure_usage(database: Database) -> Usage:
             entry_count += entries.count_values(database, prefix, now=state.time)
 
     [(file_count,)] = database.query("SELECT count(*) FROM entries WHERE file_id IS NOT NULL")
+    copies = CopyUsage.of(copy_entries.find_all(database))
     return Usage(
         entries=entry_count,
         used_bytes=database.used_bytes(),
@@ -457,6 +462,8 @@ def _measure_usage(database: Database) -> Usage:
         free_disk_bytes=database.folders.free_bytes(),
         files=file_count,
         processes=database.folders.count_processes(),
+        copies=copies.number,
+        copies_bytes=copies.size_bytes,
     )
 
 

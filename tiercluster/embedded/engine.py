@@ -22,6 +22,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
+from itertools import batched
 from math import inf
 from pathlib import Path
 from typing import Final, NamedTuple, assert_never
@@ -33,10 +34,11 @@ from tiercluster.operations.interface import Overloaded
 from tiercluster.operations.local_directory import LocalDirectory
 from tiercluster.platforms.portable import system
 
-from . import eviction, value_files
+from . import copy_entries, eviction, value_files
 from .background_sync import BackgroundSync
+from .copy_entries import CopyUsage, FindCopies
 from .database import Database, create_database
-from .directory import CacheFolders, LockBusy, remove_dead_process_markers
+from .directory import MIN_HEADROOM_BYTES, CacheFolders, LockBusy, remove_dead_process_markers
 from .entries import MAX_PENDING_HITS
 from .markers import Marker
 from .rows import CorruptionError
@@ -360,15 +362,31 @@ class Engine:
         """Make space on a full disk for a write of ``needed_bytes``."""
         # Evicting needs some space itself, so first free what can go without a transaction.
         self.run(lambda database: database.folders.release_reserve(), timeout_s)
+        removed_copies = self.remove_copies(copy_entries.find_all, timeout_s)
         self.sweep_orphaned_files(timeout_s)
         self.try_truncate_log(timeout_s)
+        if removed_copies.size_bytes >= needed_bytes + MIN_HEADROOM_BYTES:
+            return
 
+        needed_bytes = max(needed_bytes - removed_copies.size_bytes, 0)
         compute_target = partial(eviction.compute_target_on_full_disk, write_bytes=needed_bytes)
         target_bytes = self.run(compute_target, timeout_s)
         self.evict(target_bytes, timeout_s)
 
         # The database file shrinks only at a checkpoint.
         self.try_truncate_log(timeout_s)
+
+    def remove_copies(self, find: FindCopies, timeout_s: float) -> CopyUsage:
+        """Remove the copies of a cluster's values that ``find`` returns, even on a full disk."""
+        copies = self.run(partial(copy_entries.remove_files, find), timeout_s)
+        for batch in batched(copies, eviction.MAX_BATCH_ENTRIES, strict=False):
+            self.write_without_sync(partial(copy_entries.remove_entries, batch), timeout_s)
+        return CopyUsage.of(copies)
+
+    def remove_unused_copies(self, timeout_s: float) -> None:
+        """Remove the copies of a cluster's values that nobody has used for a week."""
+        self.remove_copies(copy_entries.find_unused, timeout_s)
+        self.run_locked(copy_entries.note_search_for_unused, timeout_s)
 
     def try_truncate_log(self, timeout_s: float) -> None:
         """Checkpoint and truncate SQLite's write-ahead log, unless another process prevents it."""
@@ -380,11 +398,13 @@ class Engine:
         self.run(eviction.sweep_orphaned_files, timeout_s)
 
     def sweep_orphaned_files_if_due(self, timeout_s: float) -> None:
-        """Delete the files that belong to no entry, unless some process has done so recently."""
+        """Delete unused copies, and files that have no entry, unless that was done recently."""
         if self.run(lambda database: database.now() < database.state.next_sweep_at, timeout_s):
             return
 
         started_at = awake_time()
+        with suppress(Overloaded):  # The next sweep tries again.
+            self.remove_unused_copies(timeout_s=0.0)
         self.sweep_orphaned_files(timeout_s)
         duration_s = awake_time() - started_at
 

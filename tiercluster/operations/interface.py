@@ -194,6 +194,18 @@ class Download(Protocol):
         """
 
 
+class CopyRemover(Protocol):
+    """Removes the copies of large values that this machine keeps. No method raises."""
+
+    def remove_by_keys(self, encoded_keys: Sequence[bytes]) -> Procedure[None]: ...
+
+    def remove_selected(self, selector: bytes) -> Procedure[None]: ...
+
+    def remove_unused_if_due(self) -> Procedure[None]: ...
+
+    def close(self) -> None: ...
+
+
 @runtime_checkable
 class Store(Protocol):
     """The backend that holds a client's entries: a cluster, or a local directory.
@@ -206,12 +218,14 @@ class Store(Protocol):
         file_bytes: Values up to this size are never stored as files.
         inline_bytes: The `GetOp.inline_bytes` for reads that will download any large value.
         wants_compression: Values should be compressed before they are handed to the store.
+        copy_remover: None if this client keeps no copies of the store's values.
     """
 
     directory: LocalDirectory | None
     file_bytes: int
     inline_bytes: int = 0
     wants_compression: bool = False
+    copy_remover: CopyRemover | None = None
 
     @property
     def location(self) -> str:

@@ -31,6 +31,7 @@ from tiercluster.platforms.portable import system
 from tiercluster.platforms.proc import OWN_PROCESS, file_system_type
 
 OLD_COPIES = "copies"  # the folder in which earlier releases keep their `disk_cache`
+COPIES_STAMP = "copies-checked"  # see `embedded/copy_entries.py`
 FALLBACK_PARENT = Path(LASTING_TEMP)
 NETWORK_FILE_SYSTEMS = frozenset(
     {"nfs", "nfs4", "cifs", "smb3", "afs", "lustre", "gpfs", "beegfs", "ceph", "panfs", "wekafs"}

@@ -27,6 +27,8 @@ DEFAULT_PORT = 7701
 DEFAULT_DISK_CACHE_SIZE = "16GiB"
 MAX_TIMEOUT_S = 3600.0
 SCHEME = "tier"
+_WORDS_FOR_OFF = {word for word, is_on in FLAG_WORDS.items() if not is_on}
+_WORDS_FOR_OFF |= {"none", "null", "never", "disable", "disabled"}
 _ARGUMENT_BY_VARIABLE = {
     "TIERCLUSTER_CLUSTER": "nodes",
     "TIERCLUSTER_PROXY": "proxy",
@@ -131,6 +133,8 @@ def disk_cache_options(
 ) -> DiskCacheOptions | None:
     """Validate the arguments ``disk_cache`` and ``disk_cache_size`` of a client.
 
+    Copies are off if either the argument or ``TIERCLUSTER_DISK_CACHE`` says so.
+
     Returns:
         The settings of the local copies, or None if they are turned off.
 
@@ -139,7 +143,10 @@ def disk_cache_options(
         TypeError: An argument has the wrong type.
     """
     size_bytes = size_argument("disk_cache_size", size)
-    if directory is False:
+    if isinstance(directory, str):
+        directory = _parse_option("disk_cache", directory)
+    variable = read_variable(os.environ, "TIERCLUSTER_DISK_CACHE") or ""
+    if directory is False or variable.lower() in _WORDS_FOR_OFF:
         return None
     if directory is None:
         return DiskCacheOptions(directory=None, size_bytes=size_bytes, given=None)
@@ -173,10 +180,12 @@ def _parse_ttl(text: str) -> float | None:
 
 def _parse_disk_cache(text: str) -> str | Literal[False]:
     """Return the directory that the text names, or False for a word such as "off"."""
-    flag = FLAG_WORDS.get(text.lower())
-    if flag:
+    word = text.strip().lower()
+    if word in _WORDS_FOR_OFF:
+        return False
+    if word in FLAG_WORDS:
         raise ValueError(text)  # Nobody means a directory by "on" or "1".
-    return text if flag is None else False
+    return text
 
 
 _PERSIST: dict[str, bool | None] = {**FLAG_WORDS, "none": None, "": None}
@@ -237,4 +246,17 @@ def arguments_of_environment(environment: Mapping[str, str]) -> dict[str, Any]:
     credentials = credentials_in(environment)
     if credentials:
         arguments["credentials"] = credentials
+    return arguments
+
+
+def with_environment(defaults: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of a client, with the environment's variables overriding the defaults.
+
+    No variable turns on the local copies that the program has turned off.
+    """
+    arguments = {**defaults, **arguments_of_environment(os.environ)}
+    disk_cache = defaults.get("disk_cache")
+    is_word_for_off = isinstance(disk_cache, str) and disk_cache.strip().lower() in _WORDS_FOR_OFF
+    if disk_cache is False or is_word_for_off:
+        arguments["disk_cache"] = False
     return arguments

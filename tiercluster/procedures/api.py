@@ -48,6 +48,7 @@ from tiercluster.operations.parts import bytes_of, out_of_memory, read_manifest
 from tiercluster.operations.steps import (
     Just,
     Procedure,
+    intercepted,
     with_deadline,
     with_one_timeout,
 )
@@ -1267,6 +1268,7 @@ class Api:
 
     def _delete_directly(self, delete: DeleteOp) -> Procedure[None]:
         """Delete keys. If one is a cached function's, also stop a run that has no claim on it."""
+        yield from self.remove_copies(delete.keys)
         if any(map(ResultKey.parse, delete.keys)):
             try:
                 yield from self.delete_witness()
@@ -1274,6 +1276,20 @@ class Api:
                 self.unconfirmed.add_pending(error, delete.keys, delete.version)
                 raise
         yield from self.unconfirmed.write_or_invalidate(delete)
+
+    def remove_copies(self, encoded_keys: Sequence[bytes]) -> Procedure[None]:
+        """Remove this machine's copies of large values that are about to be deleted."""
+        if self.store.copy_remover is not None:
+            yield from self.store.copy_remover.remove_by_keys(encoded_keys)
+
+    def removing_copies[T](self, procedure: Procedure[T]) -> Procedure[T]:
+        """Run a procedure, and call `remove_copies` for all keys that it deletes by name."""
+
+        def remove_and_delete(delete: DeleteOp) -> Procedure[None]:
+            yield from self.remove_copies(delete.keys)
+            yield delete
+
+        return intercepted(procedure, DeleteOp, remove_and_delete)
 
     def delete_witness(self) -> Procedure[None]:
         """Keep the runs that have no claim, because of a fault, from storing their results.

@@ -134,11 +134,19 @@ def delete_selected(api: Api, selector: bytes, on_keys: OnKeys = ignore_keys) ->
         on_keys: A progress callback, which gets the number of keys in each deleted batch. Without
             one, the store may stop counting at the client's timeout.
     """
+    yield from _remove_copies(api, selector)
+
+    # A caller that shows progress is willing to wait, so it gets no deadline.
     delete = _delete_and_count(api, selector, on_keys)
-    has_progress_callback = on_keys is not ignore_keys
-    if has_progress_callback:
-        return delete  # A caller that shows progress is willing to wait, so there is no deadline.
-    return api.store.apply_deadline(api.new_deadline(), delete)
+    if on_keys is ignore_keys:
+        delete = api.store.apply_deadline(api.new_deadline(), delete)
+    return (yield from delete)
+
+
+def _remove_copies(api: Api, selector: bytes) -> Procedure[None]:
+    """Remove this machine's copies of the large values that are about to be deleted."""
+    if api.store.copy_remover is not None and not is_internal(api.space.prefix):
+        yield from api.store.copy_remover.remove_selected(selector)
 
 
 def _delete_and_count(api: Api, selector: bytes, on_keys: OnKeys) -> Procedure[int]:
@@ -175,6 +183,7 @@ def delete_group(api: Api, group: str, kept: Key = "") -> Procedure[list[str]]:
     kept_suffix = encoded_kept_key[len(encoded_prefix) :]
     selection = Selection(encoded_prefix, excluded=decode_text(kept_suffix))
 
+    yield from _remove_copies(api, selection.encode())
     delete = _list_and_delete(api, group, selection)
     try:
         return (yield from with_deadline(api.new_deadline(), delete))
@@ -251,6 +260,7 @@ def delete_groups_by_name(api: Api, groups: Sequence[str]) -> Procedure[DeletedG
             return outcome
 
         for chunk in batched(listed_keys, PAGE_KEYS, strict=False):
+            yield from api.remove_copies(chunk)
             yield DeleteOp(chunk)
             outcome.keys.extend(map(api.space.text, chunk))
 

@@ -20,12 +20,13 @@ import pytest
 from tests.harness.local_caches import command
 from tests.harness.served_cluster import ServedCluster
 from tests.harness.small_parts import small_parts
-from tiercluster import AsyncClient, Client, local
+from tiercluster import AsyncClient, Client, connect, local
 from tiercluster.client import copies
 from tiercluster.cluster import cluster_store
 from tiercluster.cluster.large.download import Download
 from tiercluster.cluster.large.upload import Upload
 from tiercluster.common.addresses import is_of_this_machine
+from tiercluster.embedded import engine
 from tiercluster.embedded.copies import NewCopy
 from tiercluster.operations import compression, local_directory
 from tiercluster.operations.part_files import PartFile
@@ -201,6 +202,145 @@ def test_copies_are_private_and_clear_removes_them(laptop: Laptop) -> None:
         assert list(cache.scan()) == []
     assert command("clear", "--all", "--local", "--yes")[0] == 0
     assert laptop.files == []
+
+
+def prune_as_new_code(laptop: Laptop, client: Client, function: Any) -> None:
+    client.cached(untracked=["WORLD"], version=2)(result).prune(older_than=0)
+
+
+REMOVALS: dict[str, Callable[[Laptop, Client, Any], object]] = {
+    "invalidate": lambda laptop, client, function: function.invalidate("a"),
+    "clear of the function": lambda laptop, client, function: function.clear(),
+    "clear of the namespace": lambda laptop, client, function: client.clear(),
+    "delete": lambda laptop, client, function: client.delete(function.key_for("a")),
+    "delete_many": lambda laptop, client, function: client.delete_many([function.key_for("a")]),
+    "pattern": lambda laptop, client, function: client.delete_pattern("*.result*"),
+    "prune": prune_as_new_code,
+    "the command": lambda laptop, client, function: command(
+        "clear", "--namespace", "(default)", "--yes", "--cluster", laptop.cluster.address
+    ),
+}
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("how", REMOVALS)
+def test_a_copy_goes_when_any_client_of_this_machine_deletes_its_result(
+    laptop: Laptop, how: str
+) -> None:
+    laptop.function(namespace="other")("a")
+    others = laptop.files
+    laptop.function()("a")
+    assert len(laptop.files) == 2
+
+    client = laptop.client()
+    REMOVALS[how](laptop, client, client.cached(untracked=["WORLD"])(result))
+    assert laptop.files == others
+
+
+def test_the_copy_of_a_result_with_a_custom_key_goes_with_it(laptop: Laptop) -> None:
+    function = laptop.client().cached(key="result:{name}")(result)
+    function("a")
+    function("b")
+    function.invalidate("a")
+    assert len(laptop.files) == 1
+    function.clear()
+    assert laptop.files == []
+
+
+USES: dict[str, Callable[[Laptop], object]] = {
+    "a small miss": lambda laptop: laptop.client().cached(lambda: 1)(),
+    "a large hit": lambda laptop: laptop.function()("used"),
+    "a local write": lambda laptop: write_to_local_cache(),
+}
+
+
+def write_to_local_cache() -> None:
+    with local() as cache:
+        cache.set("large", bytes(2**21))
+        cache.delete("large")
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("use", USES)
+def test_a_copy_goes_after_a_week_without_use(laptop: Laptop, use: str, monkeypatch: Patch) -> None:
+    def pass_days(days: int) -> None:
+        for path in *laptop.files, *laptop.home.glob(f"*/{local_directory.COPIES_STAMP}"):
+            modified_at = path.stat().st_mtime - days * 86_400
+            os.utime(path, (modified_at, modified_at))
+
+    monkeypatch.setattr(engine, "SWEEP_INTERVAL_FACTOR", 0)
+    monkeypatch.setattr(engine, "MIN_SWEEP_INTERVAL_S", 0)
+    function = laptop.function()
+    function("used")
+    used = laptop.files
+    function("unused")
+    pass_days(4)
+    function("used")
+    pass_days(4)
+
+    assert len(laptop.files) == 2
+    USES[use](laptop)
+    assert laptop.files == used
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("method", ["allocate", "write"])
+def test_all_copies_go_after_a_refused_write_and_local_results_stay(
+    laptop: Laptop, monkeypatch: Patch, method: str
+) -> None:
+    function = laptop.function()
+    with local() as cache:
+        cache.set("own", value_of(1))
+        own_files = laptop.files
+        function("a")
+        function("b")
+
+        monkeypatch.setattr(PartFile, method, failing(errno.EDQUOT))
+        function("c")
+        assert laptop.files == own_files
+        assert cache.get("own") == value_of(1)
+
+
+def test_status_shows_the_copies_and_one_command_removes_only_them(laptop: Laptop) -> None:
+    assert "copies deleted: 0" in command("clear", "--copies")[1]
+    laptop.function()("a")
+    with local() as cache:
+        cache.set("own", value_of(1))
+        for where in ["--local"], ["--cluster", laptop.cluster.address]:
+            assert "large values on this machine: 1, 19" in command("status", *where)[1]
+
+        assert command("clear", "--copies", "--all")[0] != 0
+        assert command("clear", "--copies")[1].startswith("copies deleted: 1, which took 19")
+        assert "large values on this machine: 0" in command("status", "--local")[1]
+        assert (len(laptop.files), cache.get("own")) == (1, value_of(1))
+
+
+OPENERS: dict[str, Callable[..., Client]] = {
+    "Client": Client,
+    "connect": lambda address, **options: connect(nodes=address, **options),
+    "from_env": lambda address, **options: Client.from_env(nodes=address, **options),
+}
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("opener", OPENERS)
+@pytest.mark.parametrize(
+    ("argument", "variable"),
+    [(None, "off"), (None, "None"), ("folder", "off"), ("off", ""), (False, "folder")],
+)
+def test_no_copy_is_kept_if_either_the_argument_or_the_variable_says_so(
+    laptop: Laptop, monkeypatch: Patch, opener: str, argument: Any, variable: str
+) -> None:
+    monkeypatch.chdir(laptop.home)
+    monkeypatch.setenv("TIERCLUSTER_DISK_CACHE", variable)
+    with OPENERS[opener](laptop.cluster.address, disk_cache=argument, timeout=WAIT_S) as client:
+        client.cached(untracked=["WORLD"])(result)("a")
+    assert not list(laptop.home.rglob("store"))
+
+
+def test_a_word_for_yes_is_not_a_folder_either() -> None:
+    with pytest.raises(ValueError, match="disk_cache cannot be 'on'"):
+        Client(disk_cache="on")
 
 
 def test_copies_never_evict_local_results_and_make_way_for_them(laptop: Laptop) -> None:

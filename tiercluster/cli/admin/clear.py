@@ -11,12 +11,13 @@ from click.core import ParameterSource
 from tiercluster import Client
 from tiercluster.cli.clients import open_client
 from tiercluster.cli.exit_codes import Code, Stop, print_note
-from tiercluster.cli.invocation import invocation_of
+from tiercluster.cli.invocation import Invocation, invocation_of
 from tiercluster.cli.options import Seconds, json_flag, reach_cache, yes_flag
 from tiercluster.cli.progress import progress_bar
 from tiercluster.cli.rendering import print_json
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.common.clock import monotonic
+from tiercluster.common.units import short_size
 from tiercluster.memoize.catalog.clearing import clear_results, delete_namespace
 from tiercluster.memoize.catalog.entries import api_for
 from tiercluster.memoize.catalog.listings import ListedFunction
@@ -25,6 +26,7 @@ from tiercluster.operations.selectors import EVERYTHING
 from tiercluster.procedures import scans
 from tiercluster.values.labels import DEFAULT
 
+from .copies import open_copies
 from .functions import create_listing, select_by_name
 
 CALL_S = 10.0
@@ -42,6 +44,11 @@ CALL_S = 10.0
     ),
 )
 @click.option("--all", "everything", is_flag=True, help="Clear every namespace.")
+@click.option(
+    "--copies",
+    is_flag=True,
+    help="Remove only this machine's copies of a cluster's large values. No result is lost.",
+)
 @yes_flag
 @click.option(
     "--timeout",
@@ -62,6 +69,7 @@ def clear(
     name: str | None,
     namespace: str | None,
     everything: bool,
+    copies: bool,
     yes: bool,
     timeout: float,
     as_json: bool,
@@ -79,8 +87,17 @@ def clear(
       tiercluster clear report --local
       tiercluster clear --namespace experiments --yes
       tiercluster clear --all --local
+      tiercluster clear --copies
     """
     has_namespace_flag = ctx.get_parameter_source("namespace") is ParameterSource.COMMANDLINE
+    if copies:
+        if name is not None or everything or has_namespace_flag:
+            raise click.UsageError(
+                "--copies cannot be combined with a function's NAME, --namespace or --all"
+            )
+        _clear_copies(invocation_of(ctx), as_json=as_json)
+        return
+
     if everything and (name is not None or namespace is not None):
         raise click.UsageError(
             "--all cannot be combined with a function's NAME, --namespace or TIERCLUSTER_NAMESPACE"
@@ -127,6 +144,18 @@ def clear(
             _free_space(client, timeout)
 
 
+def _clear_copies(invocation: Invocation, *, as_json: bool) -> None:
+    number = 0
+    size_bytes = 0
+    with open_copies(invocation) as store:
+        if store is not None:
+            number, size_bytes = store.remove()
+
+    if as_json:
+        print_json({"deleted": number})
+    print_note(f"copies deleted: {number:,}, which took {short_size(size_bytes)}")
+
+
 def _find_function(client: Client, name: str, *, everywhere: bool) -> ListedFunction:
     """Return the cached function with this name, or raise Stop unless there is exactly one."""
     run = runner_of(client)
@@ -156,7 +185,7 @@ def _clear_namespace(client: Client, namespace: bytes, on_keys: scans.OnKeys) ->
     """Delete a namespace's keys, its records of cached functions, and its tag tokens.
 
     A tag token is the entry that holds a tag's current random value, which changes when the tag is
-    invalidated. Tokens never expire, so they would otherwise remain.
+    invalidated. Tokens last for decades, so they would otherwise remain.
     """
     run = runner_of(client)
     api = api_for(api_of(client), namespace)

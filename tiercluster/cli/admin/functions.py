@@ -135,7 +135,7 @@ def _prune(
         counts = []
         for function in selected:
             pruning = Pruning(function.api, f"{function.name}:", on_keys)
-            counts.append(run(pruning.run(unused_s, is_dry=is_dry)))
+            counts.append(run(function.api.removing_copies(pruning.run(unused_s, is_dry=is_dry))))
     total = sum(counts)
     if as_json:
         print_json({"deleted": 0, "would_delete": total} if is_dry else {"deleted": total})

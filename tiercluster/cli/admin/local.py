@@ -20,6 +20,7 @@ from tiercluster.embedded.embedded_store import EmbeddedStore, Usage
 from tiercluster.errors import TierclusterError
 from tiercluster.operations.steps import Procedure
 
+from .copies import describe_copies
 from .diagnoses import FAIL, OK, WARN, Diagnosis, report
 
 Run = Callable[[Procedure[Any]], Any]
@@ -46,6 +47,7 @@ def status(ctx: click.Context, timeout: float, as_json: bool) -> None:
         click.echo(f"size: {_describe_space(usage)}")
         click.echo(f"entries: {usage.entries:,}")
         click.echo(f"files of large values: {usage.files:,}")
+        click.echo(describe_copies(usage.copies, usage.copies_bytes))
         click.echo(f"processes, including this one: {usage.processes}")
 
     damaged_copy = store.damaged_copy()

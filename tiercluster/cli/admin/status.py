@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -10,7 +11,7 @@ import click
 
 from tiercluster.cli.connections import fetch_view, open_admin
 from tiercluster.cli.exit_codes import Code, print_note
-from tiercluster.cli.invocation import invocation_of
+from tiercluster.cli.invocation import Invocation, invocation_of
 from tiercluster.cli.options import json_flag, reach_cache, wait_flags
 from tiercluster.cli.rendering import print_json, print_table, styled
 from tiercluster.common.units import short_size
@@ -27,6 +28,7 @@ from tiercluster.node.monitoring.health.machines import FEW_MEMBERS, Machine, is
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import TIERS, Member, NodeState, listed
 
+from .copies import describe_copies, open_copies
 from .documents import (
     Sums,
     cluster_document,
@@ -125,6 +127,7 @@ def status(
         print_json(cluster_document(view, only))
     else:
         _print_status(view, only)
+        _print_copies(invocation)
 
     if not view.has_quorum:
         ctx.exit(Code.UNREACHABLE)
@@ -146,6 +149,15 @@ def _print_status(view: View, only: Sequence[Member] | None) -> None:
             print_table(columns, rows)
     if content.hint:
         click.echo(content.hint)
+
+
+def _print_copies(invocation: Invocation) -> None:
+    """Mention this machine's copies of large values, if it has any and they can be counted."""
+    with suppress(OSError, ValueError, ImportError), open_copies(invocation) as store:
+        usage = None if store is None else store.measure()
+        if usage is not None and usage.number:
+            click.echo()
+            click.echo(describe_copies(usage.number, usage.size_bytes))
 
 
 def _reasons_to_wait(view: View, *, redundant: bool = False) -> list[str]:

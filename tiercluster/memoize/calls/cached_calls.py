@@ -781,6 +781,7 @@ class CachedCalls:
 
         if other_variant_keys:
             keys = self._api.space.encode_keys(other_variant_keys)
+            yield from self._api.remove_copies(keys)
             if not call_ids:  # No tag then shows this refresh to a call that began in an outage.
                 keys.append(namespace_witness(self._api.space))
             delete = self._api.unconfirmed.write_or_invalidate(DeleteOp(keys))
@@ -838,6 +839,7 @@ class CachedCalls:
         The results that have used the calls in ``call_ids`` are invalidated too.
         """
         delete = DeleteOp(self._api.space.encode_keys(keys))
+        yield from self._api.remove_copies(delete.keys)
         send_delete = self._api.unconfirmed.write_or_invalidate(delete)
         if call_ids:
             send_delete = self._call_tags.invalidate_after(self._api, send_delete, call_ids)
@@ -863,7 +865,8 @@ class CachedCalls:
 
         pruning = Pruning(self._api, self._keys.prefix)
         current_version = self._keys.scheme.version()
-        count = yield from pruning.run(min_unused_s, is_dry=is_dry, current=current_version)
+        prune = pruning.run(min_unused_s, is_dry=is_dry, current=current_version)
+        count = yield from self._api.removing_copies(prune)
 
         # Pruning may have deleted the description of our version. Have it stored again.
         self._catalog.forget_version()

@@ -235,6 +235,8 @@ class CacheFill:
             backups = list(self._backup_claims.values())
             computation = self._compute_with_backup_claims(computation)
             computation = claims.withdraw_on_error(backups, computation)
+        if self._api.store.copy_remover is not None:
+            yield from self._api.store.copy_remover.remove_unused_if_due()
         self._began_at = monotonic()
         results = yield from computation
         if self._has_unread_tokens or None in metadata:

@@ -127,6 +127,7 @@ def _clear_custom_keys(catalog: Catalog, on_keys: OnKeys) -> Procedure[int]:
         ]
         if result_keys:
             delete = DeleteOp(catalog.api.space.encode_keys(result_keys))
+            yield from catalog.api.remove_copies(delete.keys)
             yield delete
             on_keys(len(result_keys))
             deleted_count += sum(delete.found)
