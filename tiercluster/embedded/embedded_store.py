@@ -15,7 +15,7 @@ from tiercluster.common.urls import refuse_url
 from tiercluster.operations.interface import AsyncConnection, Commit, Namespaces, Store
 from tiercluster.operations.key_slots import slots_with
 from tiercluster.operations.local_directory import FALLBACK_PARENT, LocalDirectory, default_parent
-from tiercluster.operations.operations import GetOp, Operation, Use
+from tiercluster.operations.operations import DeleteOp, GetOp, Operation, Use
 from tiercluster.operations.parts import Manifest
 from tiercluster.operations.selectors import Selection, selection_of
 from tiercluster.operations.steps import Procedure
@@ -236,11 +236,15 @@ class EmbeddedStore(Store):
         return run_with_database(_measure_usage)
 
     def verify(self) -> Procedure[int]:
-        """Verify every entry's checksums, remove the damaged values, and return their number.
+        """Remove the values that fail their checksums or lack a file, and return their number.
 
         A database with a damaged structure is moved away, and the cache starts empty.
         """
-        damaged_count = 0
+        lost = yield from run_with_database(entries.find_lost)
+        for header in lost:
+            yield DeleteOp((header.key,), header.version)
+
+        damaged_count = len(lost)
         last_key = b""  # This sorts before all keys.
         while True:
             verify_batch = partial(entries.verify_next_batch, after_key=last_key)
@@ -267,13 +271,14 @@ class _Cursor:
         self.is_done = False
         self._start = prefix
         self._end = prefix_upper_bound(prefix)
+        self._includes_lost_values = False
 
     def skip(self, stem: bytes) -> None:
         if self._start.startswith(stem):
             self._start = prefix_upper_bound(stem)
 
     def include_every_copy(self) -> None:
-        pass  # Each entry has only one copy.
+        self._includes_lost_values = True  # A running call may rely on such an entry's version.
 
     def listable_version(self) -> Procedure[int | None]:
         """Sync all earlier removals, since a power cut could otherwise undo an eviction."""
@@ -287,14 +292,21 @@ class _Cursor:
     def page(self, most: int) -> Procedure[list[bytes]]:
         """Return up to ``most`` further keys, and move the cursor past them."""
 
+        lost_keys = set[bytes]()
+
         def list_next_keys(database: Database) -> list[bytes]:
-            return entries.list_keys(database, self._start, self._end, limit=most)
+            keys = entries.list_keys(database, self._start, self._end, limit=most)
+            if keys and not self._includes_lost_values:
+                in_page = f"{entries.USE_KEY_INDEX} AND key BETWEEN ? AND ?"
+                lost = entries.find_lost(database, in_page, keys[0], keys[-1])
+                lost_keys.update(header.key for header in lost)
+            return keys
 
         keys = yield from run_with_database(list_next_keys)
         self.is_done = len(keys) < most
         if keys:
             self._start = key_successor(keys[-1])
-        return keys
+        return [key for key in keys if key not in lost_keys] if lost_keys else keys
 
 
 # --- arguments ------------------------------------------------------------------------------------
@@ -454,13 +466,14 @@ def _measure_usage(database: Database) -> Usage:
             entry_count += entries.count_values(database, prefix, now=state.time)
 
     [(file_count,)] = database.query("SELECT count(*) FROM entries WHERE file_id IS NOT NULL")
+    lost = entries.find_lost(database)
     copies = CopyUsage.of(copy_entries.find_all(database))
     return Usage(
-        entries=entry_count,
-        used_bytes=database.used_bytes(),
+        entries=entry_count - sum(1 for header in lost if header.expires_at > state.time),
+        used_bytes=database.used_bytes() - sum(header.file_bytes for header in lost),
         limit_bytes=state.limit_bytes,
         free_disk_bytes=database.folders.free_bytes(),
-        files=file_count,
+        files=file_count - len(lost),
         processes=database.folders.count_processes(),
         copies=copies.number,
         copies_bytes=copies.size_bytes,

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from xxhash import xxh3_64_intdigest
 
+from tiercluster.operations.parts import manifest_in
 from tiercluster.values.keys import TAGS_MARK
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES, MAX_VALUE_BYTES
 
@@ -158,14 +159,35 @@ def warn_of_unreadable_value(reason: str) -> None:
     _log.warning("a value in the local cache is treated as a miss, because %s", reason)
 
 
-def warn_if_file_is_lost(database: Database, value_id: bytes) -> None:
-    """Log that a file of a large value cannot be used, unless the value has been removed.
+def warn_if_file_is_lost(database: Database, value_id: bytes) -> bool:
+    """Log that a value's file cannot be used, and return True, unless the value has been removed.
 
     A delete, an overwrite or an eviction commits first, and then deletes the value's files. So if
     an entry still names the files after one was found missing, the cache has not deleted it.
     """
-    if database.query("SELECT 1 FROM entries WHERE file_id = ?", (value_id,)):
+    is_lost = bool(database.query("SELECT 1 FROM entries WHERE file_id = ?", (value_id,)))
+    if is_lost:
         warn_of_unreadable_value(LOST_FILE_REASON)
+    return is_lost
+
+
+def find_lost(
+    database: Database, condition: str = "TRUE", *parameters: object
+) -> list[EntryHeader]:
+    """Return the headers of the users' large values that meet an SQL condition, and lack a file.
+
+    Their entries are not removed: a caller that has missed may be about to replace one by
+    compare-and-set, which would then fail.
+    """
+    lost = []
+    for header in select_headers(database, f"file_id IS NOT NULL AND {condition}", *parameters):
+        manifest = manifest_in(header.value_prefix, header.flags)
+        if manifest is None or is_internal_key(header.key):
+            continue
+        has_all_files = value_files.has_all_files(database.folders, manifest)
+        if not has_all_files and warn_if_file_is_lost(database, manifest.id):
+            lost.append(header)
+    return lost
 
 
 def verify_next_batch(database: Database, after_key: bytes) -> dict[bytes, bool]:

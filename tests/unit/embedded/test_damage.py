@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import shutil
 import sqlite3
 from collections.abc import Callable
@@ -14,6 +15,7 @@ from unittest.mock import patch
 import pytest
 
 import tiercluster
+from tests.harness.local_caches import command
 from tiercluster import Client
 from tiercluster.embedded import handlers, transfers
 from tiercluster.embedded.database import PAGE_BYTES
@@ -264,6 +266,22 @@ def test_each_kind_of_read_reports_a_lost_file_once(
     assert is_absent(cache)
     assert is_absent(cache)
     assert caplog.messages == [LOST_FILE]
+
+
+def test_an_entry_whose_file_is_lost_is_not_counted_and_doctor_removes_it(
+    cache: Client, place: Path
+) -> None:
+    cache.set("small", 1)
+    cache.set("large", Random(0).randbytes(2 * 2**20))
+    (file,) = (store_of(place) / "files").iterdir()
+    file.unlink()
+
+    assert list(cache.scan()) == ["small"]
+    usage = json.loads(command("status", "--json", f"--local={place}")[1])
+    assert (usage["entries"], usage["files"]) == (1, 0)
+    assert usage["used_bytes"] < 2**20
+    assert "damaged and removed: 1" in command("doctor", f"--local={place}")[1]
+    assert "damaged" not in command("doctor", f"--local={place}")[1]
 
 
 @pytest.mark.parametrize("new_value", [None, b"new"], ids=["deleted", "overwritten"])
