@@ -28,6 +28,7 @@ from .transaction import Transaction
 
 KEY_PREFIX: Final = namespaced_key(b"\0copies", b"")
 MAX_UNUSED_S: Final = 7 * 86_400.0
+STAMP_PRECISION_S: Final = 60.0  # so that most processes that only read copies write nothing
 
 _IN_RANGE: Final = f"{entries.USE_KEY_INDEX} AND key >= ? AND key < ?"
 _RANGE: Final = (KEY_PREFIX, entries.prefix_upper_bound(KEY_PREFIX))
@@ -149,11 +150,12 @@ def note_search_for_unused(database: Database) -> None:
 
     The caller must hold the directory's lock.
     """
+    stamp = _stamp_path(database)
     with suppress(OSError):  # A full disk may have no room for the stamp.
-        if find_all(database):
-            _stamp_path(database).touch()
-        else:
-            _stamp_path(database).unlink(missing_ok=True)
+        if not find_all(database):
+            stamp.unlink(missing_ok=True)
+        elif abs(unix_time() - modified_at_ns(stamp) / 1e9) > STAMP_PRECISION_S:
+            stamp.touch()
 
 
 def _stamp_path(database: Database) -> Path:

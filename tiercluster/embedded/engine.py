@@ -386,7 +386,8 @@ class Engine:
     def remove_unused_copies(self, timeout_s: float) -> None:
         """Remove the copies of a cluster's values that nobody has used for a week."""
         self.remove_copies(copy_entries.find_unused, timeout_s)
-        self.run_locked(copy_entries.note_search_for_unused, timeout_s)
+        with suppress(Overloaded):  # At worst, the next search comes early.
+            self.run_locked(copy_entries.note_search_for_unused, timeout_s=0.0)
 
     def try_truncate_log(self, timeout_s: float) -> None:
         """Checkpoint and truncate SQLite's write-ahead log, unless another process prevents it."""
