@@ -72,7 +72,7 @@ from tiercluster.values.envelopes import (
     seal,
     with_cost,
 )
-from tiercluster.values.keys import Key, Space
+from tiercluster.values.keys import Key, Space, is_internal
 from tiercluster.values.numbers import integer
 from tiercluster.values.pieces import joined, view_of
 from tiercluster.values.result_keys import ResultKey
@@ -1273,6 +1273,7 @@ class Api:
             try:
                 yield from self.delete_witness()
             except TierclusterError as error:
+                self.unconfirmed.add_pending(error, [namespace_witness(self.space)])
                 self.unconfirmed.add_pending(error, delete.keys, delete.version)
                 raise
         yield from self.unconfirmed.write_or_invalidate(delete)
@@ -1296,10 +1297,8 @@ class Api:
 
         Call this before deleting results otherwise than through their function; see `witnesses`.
         """
-        if self.circuit_breaker.witnesses.is_enabled:
-            yield from self.unconfirmed.write_or_invalidate(
-                DeleteOp((namespace_witness(self.space),))
-            )
+        if self.circuit_breaker.witnesses.is_enabled and not is_internal(self.space.prefix):
+            yield DeleteOp((namespace_witness(self.space),))
 
     def touch(self, key: Key, ttl: TTL | Default) -> Procedure[bool]:
         operation = TouchOp((self.space.encode_key(key),), self.ttl_of(ttl))

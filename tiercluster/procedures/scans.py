@@ -158,12 +158,15 @@ def _delete_and_count(api: Api, selector: bytes, on_keys: OnKeys) -> Procedure[i
         total += count
         on_keys(count)
 
+    def delete(on_deleted: OnKeys | None) -> Procedure[None]:
+        yield from api.delete_witness()
+        yield from api.store.delete_selected(selector, on_deleted)
+
     try:
-        if not is_internal(api.space.prefix):
-            yield from api.delete_witness()
-        yield from api.store.delete_selected(selector, on_deleted=count_batch)
+        yield from delete(count_batch)
     except TierclusterError as error:
-        api.unconfirmed.add_pending_bulk_delete(error, selector, bulk_delete_of(api, selector))
+        retry = BulkDelete(covers=partial(selects, selector), procedure=partial(delete, None))
+        api.unconfirmed.add_pending_bulk_delete(error, selector, retry)
         raise
     return total
 
