@@ -22,7 +22,8 @@ from tiercluster import AsyncClient, Client
 from tiercluster.cluster.protocol.messages import Delete, Kind, Refusal, Status
 from tiercluster.cluster.session import session
 from tiercluster.procedures import breaker_state
-from tiercluster.values.keys import Space
+from tiercluster.values.encodings import PERSISTENT
+from tiercluster.values.keys import Space, is_token
 
 Log = pytest.LogCaptureFixture
 KINDS = (Kind.GET, Kind.PEEK, Kind.STORE)
@@ -304,6 +305,33 @@ def test_a_result_whose_claim_was_lost_in_a_fault_is_stored(world: World) -> Non
     assert function(3) == 9
     assert function.explain(3).reason == "hit"
     assert not world.losses
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("is_invalidated", [False, True])
+def test_a_fault_may_also_destroy_the_tokens_of_a_nested_call(
+    world: World, is_invalidated: bool
+) -> None:
+    helper = world.cache.cached(load_rate)
+    function = world.cache.cached(**OPTIONS)(train)
+    key = function.key_for(3)
+
+    def call_helper_and_crash() -> None:
+        helper()
+        if is_invalidated:
+            helper.invalidate()
+        writes = [request.fields for request in world.server["n1"].asked(Kind.STORE)]
+        volatile = [write for write in writes if not write.flags[0] & PERSISTENT]
+        tokens = [key for write in volatile for key in write.keys if is_token(key)]
+        assert tokens
+        world.server["n1"].ask(Delete(tuple(tokens)))
+        lose_claim(world, key)
+
+    _actions.append(call_helper_and_crash)
+    function(3)
+    assert bool(function.explain(3)) is not is_invalidated
+    helper.invalidate()
+    assert not function.explain(3)
 
 
 def test_without_a_fault_a_missing_claim_is_an_invalidation(world: World) -> None:

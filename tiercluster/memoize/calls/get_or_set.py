@@ -162,6 +162,7 @@ class ValueLoader:
             began_at=began_at,
             is_costly=cost_s >= COSTLY_S,
             has_unread_tokens=has_unread_tokens,
+            has_earlier_tokens=inheritance.has_earlier_tokens,
             call_tag=None,
             explainer=None,
             symbols={},

@@ -104,6 +104,7 @@ class Inheritance:
     Attributes:
         hidden_inputs: What the run has used, but its result cannot inherit.
         is_complete: False if the tokens may not cover all that the run has used.
+        has_earlier_tokens: Whether some tokens were read before the run, by a helper's first call.
     """
 
     def __init__(self, source: Source, is_untracked: Callable[[str], bool] | None) -> None:
@@ -121,6 +122,7 @@ class Inheritance:
         # The inherited tags, each with its token: a random value that an invalidation changes.
         self._tokens: dict[bytes, bytes] = {}
         self.is_complete = True
+        self.has_earlier_tokens = False
 
         # Each inner call also has an automatic tag. These are counted, since room is limited.
         self._call_tags_by_function: dict[CallTags, set[bytes]] = {}
@@ -161,6 +163,7 @@ class Inheritance:
             if outer is not None:
                 # The caller's result must not outlive ours, or the results that we used.
                 outer.add_tokens(self._source, self._tokens.items(), is_complete=self.is_complete)
+                outer.has_earlier_tokens |= self.has_earlier_tokens
                 inherited_ttl_s = self._expires_at - monotonic()
                 outer.add_expiry(self._source, inherited_ttl_s)
                 outer.add_expiry(self._source, self._source.ttl_s)
@@ -260,6 +263,7 @@ class Inheritance:
         """Make the run's result depend on the cached results that a loader has used earlier."""
         for source, inherited in list(inherited_by_function.items()):
             self._inherited_via_helpers.append(inherited)
+            self.has_earlier_tokens |= bool(inherited.tokens)
             self.add_tokens(source, inherited.tokens.items(), inherited.is_complete)
             self.add_expiry(source, inherited.expires_at - monotonic())
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
+from tiercluster.memoize.catalog.call_tags import CallTags
 from tiercluster.memoize.inputs.traces import Trace, unpack_trace
 from tiercluster.operations.operations import PeekOp
 from tiercluster.operations.steps import Procedure
@@ -76,6 +77,7 @@ class ResultWriter(NamedTuple):
         began_at: The monotonic time at which the run began.
         is_costly: Whether the run took at least `COSTLY_S`.
         has_unread_tokens: Whether any result may have an `UnreadToken`. One without a claim has.
+        has_earlier_tokens: Whether the results have inherited tokens from before ``began_at``.
         call_tag: The tag that every invalidation of these calls deletes; None if there is no such
             tag, as for a key of the user's, which anyone may delete directly.
         explainer: None for `get_or_set`, whose values have no records.
@@ -88,6 +90,7 @@ class ResultWriter(NamedTuple):
     began_at: float
     is_costly: bool
     has_unread_tokens: bool
+    has_earlier_tokens: bool
     call_tag: bytes | None
     explainer: Explainer | None
     symbols: Mapping[str, bytes]
@@ -204,10 +207,20 @@ class ResultWriter(NamedTuple):
             yield from self._give_up(writes, MAY_BE_INVALIDATED)
             return
 
-        # The results get new claims, and the call's tag stands in for the lost ones.
+        # The results get new claims, and the call's tag stands in for the lost ones. The fault may
+        # also have destroyed the tokens of nested calls, for which their functions' tags stand in.
+        unread_token = UnreadToken(self.began_at)
         retries = []
         for write in writes:
-            tokens = dict(write.metadata.tokens) | {self.call_tag: UnreadToken(self.began_at)}
+            tokens: dict[bytes, bytes] = {}
+            for tag_id, token in write.metadata.tokens:
+                nested_tags = None if self.has_earlier_tokens else CallTags.containing(tag_id)
+                if nested_tags is None:
+                    tokens[tag_id] = token
+                else:
+                    tokens[nested_tags.any] = unread_token
+            tokens[self.call_tag] = unread_token
+
             retry = self._with_tokens(write, tuple(tokens.items()))
             new_claim = Claim(self.api, write.entry.claim.key)
             retries.append(retry._replace(entry=retry.entry._replace(claim=new_claim)))

@@ -189,6 +189,7 @@ class CacheFill:
 
         self._began_at = 0.0  # just before the function runs
         self._has_unread_tokens = False  # whether a fault has left any result with an `UnreadToken`
+        self._has_earlier_tokens = False  # see `Inheritance`
 
         # If another caller is computing the same call, our result may need a second key. These are
         # the claims of such keys, by the index of the call.
@@ -270,6 +271,7 @@ class CacheFill:
         # A result has room for a limited number of tags, and its own come first.
         own_tag_count = max([len(result.metadata.tokens) for result in storable])
         inherited_tags = yield from inheritance.finish(own_tag_count)
+        self._has_earlier_tokens = inheritance.has_earlier_tokens
 
         # The results cannot be stored if they fail to inherit all, as with too many tags.
         failure = None
@@ -724,6 +726,7 @@ class CacheFill:
             began_at=self._began_at,
             is_costly=not is_quick,
             has_unread_tokens=self._has_unread_tokens,
+            has_earlier_tokens=self._has_earlier_tokens,
             call_tag=self._call_tag,
             explainer=self._context.explainer,
             symbols=self._context.keys.scheme.symbols(first.call),
