@@ -300,6 +300,24 @@ def test_each_long_run_that_is_lost_gets_a_warning_and_quicker_ones_share_one(
     assert len(losses(caplog)) == warnings
 
 
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_long_run_that_is_invalidated_gets_a_warning_unless_its_key_has_a_new_value(
+    memory: Memory, caplog: pytest.LogCaptureFixture, is_replaced: bool
+) -> None:
+    job = Job(memory)
+    going = Going(memory, job.calls.call((0,), {}))
+    while not job.runs:
+        going.step()
+    memory.run(
+        memory.api.set("r:0", "new", None) if is_replaced else memory.api.delete("r:0", None)
+    )
+    while not going.is_done:
+        going.step()
+
+    assert job.stored() == ("new" if is_replaced else None)
+    assert ["it was invalidated" in loss for loss in losses(caplog)] == [True] * (not is_replaced)
+
+
 def test_a_long_run_that_a_full_cache_refuses_gets_one_warning_with_its_cost(
     memory: Memory, caplog: pytest.LogCaptureFixture
 ) -> None:

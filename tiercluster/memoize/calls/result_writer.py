@@ -34,6 +34,7 @@ from tiercluster.values.envelopes import (
     Metadata,
     Tokens,
     in_envelope,
+    is_claim,
     metadata_in,
     with_tokens,
 )
@@ -188,16 +189,26 @@ class ResultWriter(NamedTuple):
 
     def _retry_rejected(self, writes: Sequence[EncodedResult]) -> Procedure[None]:
         """Store results again whose claims a fault has destroyed. Warn of other refused results."""
-        writes = yield from self._select_missing(writes)
+        peek = PeekOp([claim.encoded_key for claim in _claims_of(writes)], with_heads=True)
+        yield peek
+
+        # Most often another caller has stored its result first. Only after a long run is it worth
+        # reading that result, to see whether it is valid and can take the place of ours.
+        if _total_cost_s(writes) >= LONG_RUN_S and any(peek.versions):
+            writes = yield from self._select_missing(writes)
+        else:
+            writes = [
+                write
+                for index, write in enumerate(writes)
+                if not peek.versions[index] or is_claim(peek.heads[index], peek.flags[index])
+            ]
         if not writes:
             return
 
         # Without a fault, someone has deleted the claim, perhaps in a way that no witness shows.
-        first_claim = writes[0].entry.claim
-        peek = PeekOp([first_claim.encoded_key])
-        yield peek
-        assert first_claim.answer is not None
-        if not self.api.store.has_changed_between(first_claim.answer, peek):
+        claimed_by = writes[0].entry.claim.answer
+        assert claimed_by is not None
+        if not self.api.store.has_changed_between(claimed_by, peek):
             if _total_cost_s(writes) >= LONG_RUN_S:  # Quicker runs often meet an invalidation.
                 yield from self._give_up(writes, INVALIDATED)
             return

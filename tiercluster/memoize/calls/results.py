@@ -396,7 +396,8 @@ class CacheFill:
             # A changed key can be found only through a record that the run has just tried to store.
             claim = self._claims[index]
             is_findable = result.call.key == claim.key or not api.circuit_breaker.is_open
-            is_worth_saving = cost_s >= COSTLY_S or api.persists(result.metadata.persist)
+            is_costly = result.metadata.cost_s * len(results) >= COSTLY_S
+            is_worth_saving = is_costly or api.persists(result.metadata.persist)
             if not (is_findable and is_worth_saving):
                 salvaged[index] = Outcome(result.value, Status.UNPREPARED)
             elif not claim.is_taken:
