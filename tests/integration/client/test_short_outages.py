@@ -186,8 +186,10 @@ INVALIDATIONS: dict[str, Callable[[Client, Any], object]] = {
 def test_an_invalidation_during_the_run_wins_and_the_loss_is_reported(
     world: World, how: str, fault: str
 ) -> None:
-    function = world.cache.cached(tags=["models"], **OPTIONS)(train)
-    theirs = world.colleague.cached(tags=["models"], **OPTIONS)(train)
+    # A token as new as this tag's proves nothing, and would hide what the other witnesses show.
+    tags = ["models"] if how == "tag" else []
+    function = world.cache.cached(tags=tags, **OPTIONS)(train)
+    theirs = world.colleague.cached(tags=tags, **OPTIONS)(train)
     function(0)
 
     def invalidate() -> None:

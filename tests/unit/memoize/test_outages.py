@@ -262,6 +262,30 @@ def test_a_result_that_cannot_be_stored_does_not_prolong_the_outage_for_ever(
     assert not job.api.circuit_breaker.is_open
 
 
+@pytest.mark.parametrize("is_invalidated", [False, True])
+def test_a_tag_that_could_not_be_read_must_be_older_than_the_run(
+    memory: Memory, is_invalidated: bool
+) -> None:
+    job = Job(memory, tags=["t"])
+    job(1)
+    memory.now += 10.0
+
+    going = Going(memory, job.calls.call((0,), {}))
+    while job.api.space.encode_key("r:0") not in memory.entries:
+        going.step()
+    fail(memory)
+    while not going.is_done:
+        going.step()
+    memory.fails.clear()
+
+    if is_invalidated:
+        memory.run(memory.api.tags.invalidate("t"))
+        Job(memory, tags=["t"])(2)
+    memory.now += 10.0
+    job.probe()
+    assert job.stored() == (None if is_invalidated else [0])
+
+
 def test_a_costly_value_of_get_or_set_is_stored_after_the_outage(memory: Memory) -> None:
     def compute() -> int:
         memory.now += 60.0
