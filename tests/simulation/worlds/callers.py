@@ -32,15 +32,17 @@ from tiercluster.memoize.calls import (
     flights,
     inheritance,
     result_writer,
+    results,
     single_flight,
     stalls,
 )
+from tiercluster.memoize.calls import get_or_set as get_or_set_module
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.memoize.catalog import catalog, hits
 from tiercluster.operations.operations import StoreOp
 from tiercluster.operations.steps import Compute, Pause, Procedure, intercepted
-from tiercluster.procedures import circuit_breaker, locks, scans, unconfirmed
+from tiercluster.procedures import circuit_breaker, locks, scans, unconfirmed, unstored, witnesses
 from tiercluster.procedures.api import Api
 from tiercluster.values.encodings import PERSISTENT
 from tiercluster.values.keys import Space
@@ -76,6 +78,10 @@ def in_virtual_time(loop: Loop) -> Iterator[None]:
             flights,
             inheritance,
             result_writer,
+            results,
+            get_or_set_module,
+            unstored,
+            witnesses,
             stalls,
             single_flight,
             catalog,
