@@ -71,7 +71,7 @@ if TYPE_CHECKING:
     from tiercluster.values.serializers import Serializer
     from tiercluster.values.shape_registry import register_type
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 """The version of the package."""
 
 __all__ = [

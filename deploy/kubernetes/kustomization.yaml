@@ -5,7 +5,7 @@ resources: [service.yaml, statefulset.yaml, disruption.yaml]
 images:
   - name: tiercluster
     newName: registry.example.com/tiercluster
-    newTag: "0.3.0"
+    newTag: "0.4.0"
 secretGenerator:  # new credentials get a new name, which triggers a rolling restart
   - name: tiercluster-credentials
     files: [credentials.tgz]

@@ -406,7 +406,7 @@ class Release(NamedTuple):
         return cls(*map(int, numbers.groups()))
 
 
-THIS_RELEASE = Release(0, 3, 0)  # `tiercluster.__version__`, which lower layers cannot import
+THIS_RELEASE = Release(0, 4, 0)  # `tiercluster.__version__`, which lower layers cannot import
 # The only release that can share a cluster with this one, and does not name itself.
 _UNNAMED_RELEASE = Release(0, 2, 0)
 

@@ -15,8 +15,8 @@ from tests import ROOT
 from tests.harness.cluster import ClusterUnderTest
 from tests.harness.process import environment
 
-PREVIOUS_VERSION = "0.2.0"
-PREVIOUS_COMMIT = "095526786"
+PREVIOUS_VERSION = "0.3.0"
+PREVIOUS_COMMIT = "f301a85b1"
 PYTHON = (sys.executable, "-P")  # which does not import from the working directory
 
 

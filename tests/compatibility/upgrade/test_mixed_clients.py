@@ -128,10 +128,10 @@ def test_old_and_new_clients_share_results(tmp_path: Path, is_node_upgraded: boo
         new.succeed("-m", "tiercluster", *keep_arguments.split())
         assert new.count_computations(1) == 0
 
-        # The old client knows neither kept changes nor local copies, but its invalidation holds.
+        # The old client follows the kept change too, and each sees the other's invalidations.
         old.succeed("-c", INVALIDATE.format(1))
         assert new.count_computations(1) == 2
-        assert old.count_computations(2) == 2
+        assert old.count_computations(2) == 0
         new.succeed("-c", INVALIDATE.format(2))
         assert old.count_computations(2) == 2
 
@@ -143,3 +143,41 @@ def test_old_and_new_clients_share_results(tmp_path: Path, is_node_upgraded: boo
 
         old.succeed("-c", "import shop; shop.sample.clear(); shop.lengths.clear()")
         assert new.count_computations(2) == 2
+
+
+WITH_AN_IMPORT = """
+import tiercluster
+
+cache = tiercluster.connect()
+
+
+@cache.cached
+def f(x):
+    if x:
+        import extra
+    return extra.N, "old"
+"""
+
+
+def test_a_change_that_the_previous_release_has_kept_stays_in_force(tmp_path: Path) -> None:
+    previous = install_previous(tmp_path / "previous")
+    project = create_project(tmp_path)
+    (project / "extra.py").write_text("N = 1")
+    (project / "shop.py").write_text(WITH_AN_IMPORT)
+    call = ("-c", "import shop; print(shop.f(1)[1])")
+
+    with MixedCluster(tmp_path, CURRENT, nodes=1, sizes={"cold": "512MiB"}) as cluster:
+        old = Developer(previous, project, cluster.addresses)
+        new = Developer(CURRENT, project, cluster.addresses)
+        old.succeed(*call)
+        (project / "shop.py").write_text(
+            WITH_AN_IMPORT.replace("old", "newer").replace("x)", "y)").replace("x:", "y:")
+        )
+        report = old.run("-m", "tiercluster", "outdated", "shop").stdout
+        (keep_arguments,) = re.findall(r"tiercluster (keep .*)", report)
+        old.succeed("-m", "tiercluster", *keep_arguments.split())
+        assert new.succeed(*call).stdout == "old\n"
+
+        (name,) = re.findall(r"shop\.f:\w+", new.succeed("-m", "tiercluster", "functions").stdout)
+        new.succeed("-m", "tiercluster", "keep", "--undo", name)
+        assert new.succeed(*call).stdout == "newer\n"
