@@ -162,8 +162,11 @@ def test_a_call_and_a_crash_during_an_outage_lose_nothing(
 @pytest.mark.parametrize("fault", ["eio", "enospc", "hang"])
 @pytest.mark.parametrize("call", [call for call in CALLS if "lock" not in call])
 def test_the_loser_of_a_race_and_a_crash_during_an_outage_lose_nothing(
-    make_caller: MakeCaller, call: str, fault: str
+    make_caller: MakeCaller, call: str, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # A disk without space evicts on purpose, and the model applies some commits that fail. Rule
+    # that out, so that any loss is due to the race.
+    monkeypatch.setattr("tiercluster.node.failover.recovery_table.SHRINK_TO", 2.0)
     loser = make_caller(1)
     cluster = loser.cluster
     winner = Caller(cluster)
