@@ -27,7 +27,6 @@ from tiercluster.client.setup import api_of, runner_of
 from tiercluster.values.envelopes import NO_METADATA
 from tiercluster.values.serialization import DEFAULT
 
-from .procedures import add
 from .settings import Location, client_for_bytes
 
 BLOCK_BYTES = 2**20
@@ -232,11 +231,7 @@ class TierclusterFileSystem(ChainedFileSystem):
         for gap in gaps:
             for number, block in zip(gap, self._fetch_blocks(path, version, gap), strict=True):
                 key = keys[number]
-                # `add` never overwrites a readable value, so an invalid block needs `put`.
-                if key in blocks_by_key:
-                    store = api.put(key, block, DEFAULT, NO_METADATA)
-                else:
-                    store = add(api, key, block, api.ttl_of(DEFAULT), tags=())
+                store = api.put(key, block, DEFAULT, NO_METADATA)  # It may replace an invalid one.
                 blocks_by_key[key] = block
                 run(api.errors.best_effort(store, fallback=False))
 

@@ -10,12 +10,11 @@ from typing import Any, Concatenate, NamedTuple
 
 from tiercluster import AsyncClient, Client
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.errors import SerializationError
 from tiercluster.memoize.calls.get_or_set import ValueLoader
 from tiercluster.operations.operations import GetOp, Mode
 from tiercluster.operations.steps import Procedure
 from tiercluster.procedures.api import Api
-from tiercluster.values.envelopes import NO_METADATA, Large, Metadata, checked_tags
+from tiercluster.values.envelopes import NO_METADATA, Metadata, checked_tags
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import TTL
 
@@ -96,42 +95,14 @@ def _read_entry(api: Api, key: str) -> Procedure[_Entry | None]:
 
 
 def add(api: Api, key: str, value: Any, ttl: TTL, tags: Iterable[Key] = ()) -> Procedure[bool]:
-    """Store a value if the key is absent or undecodable, and return whether it was stored.
+    """Store a value if the key does not exist, and return whether it was stored.
 
-    If an undecodable value stayed, every read would miss and every `add` fail until it expired.
+    A value that this client cannot verify counts too, because it may be another process's lock.
     """
     encoded_key = api.space.encode_key(key)
     data, flags = yield from api.encode_with_tags(encoded_key, value, tags)
-    return (yield from _add_encoded(api, encoded_key, data, flags, ttl))
-
-
-def _add_encoded(
-    api: Api, encoded_key: bytes, data: bytes | Large, flags: int, ttl: TTL
-) -> Procedure[bool]:
-    """Store an encoded value if the key is absent or undecodable; return whether it was stored."""
-    was_added = yield from api.store_encoded_if(Mode.ADD, encoded_key, data, flags, ttl)
-    if was_added:
-        return True
-
-    version = yield from _undecodable_version(api, encoded_key)
-    if not version:
-        return False
-
-    # Replace the undecodable value, unless another client has just done so.
-    was_replaced = yield from api.store_encoded_if(Mode.CAS, encoded_key, data, flags, ttl, version)
-    return bool(was_replaced)
-
-
-def _undecodable_version(api: Api, encoded_key: bytes) -> Procedure[int | None]:
-    """Return an entry's version if its value cannot be decoded, and otherwise None."""
-    request = GetOp((encoded_key,), meta=True)
-    yield from api.fetch(request)
-    try:
-        request.value(api.values, None)
-    except SerializationError:
-        hit = request.found(0)
-        return hit.version if hit else None
-    return None
+    version = yield from api.store_encoded_if(Mode.ADD, encoded_key, data, flags, ttl)
+    return bool(version)
 
 
 def get_or_add(api: Api, key: str, compute: Any, ttl: TTL, tags: Iterable[Key]) -> Procedure[Any]:

@@ -125,8 +125,10 @@ def client_arguments(
         return arguments
 
     # Such a secret turns signing on unasked, so a cluster may have readers that do not sign yet.
+    # While the framework's secret is rotated, any cache may have readers with only one of the two.
     stores_pickles = unpickles and arguments["serializer"] == serializer
-    if directory is None and stores_pickles and not is_configured:
+    may_have_other_readers = directory is None or len(framework_keys) > 1
+    if may_have_other_readers and stores_pickles and not is_configured:
         arguments["serializer"] = AppendingCodec(secret, serializer)
     else:
         arguments["serializer"] = SignedCodec(secret, arguments["serializer"])

@@ -36,6 +36,8 @@ from tiercluster.values.signed import (
     find_secret,
 )
 
+MAX_SIGNATURES = 3  # behind one pickle: those of the first secret, and of two earlier ones
+
 _NOT_SIGNED = "the value was not signed for this key with any hmac_key of this client"
 
 
@@ -142,10 +144,13 @@ class SignedCodec(ValueCodec):
             return self._decode_with_arrays(data, encoded_key)
 
         view = memoryview(data)
-        span = signed_values.find_signed_value(view, flags, self._secret.keys(), encoded_key)
-        if span is None:
-            raise NotSigned(_NOT_SIGNED)
-        return self._plain.decode(view[span.start : span.end], span.flags)
+        signature_count = 1 if flags == Encoding.CUSTOM else MAX_SIGNATURES  # see `AppendingCodec`
+        for _ in range(signature_count):
+            span = signed_values.find_signed_value(view, flags, self._secret.keys(), encoded_key)
+            if span is not None:
+                return self._plain.decode(view[span.start : span.end], span.flags)
+            view = view[: -signed_values.SIGNATURE_BYTES]
+        raise NotSigned(_NOT_SIGNED)
 
     def _decode_with_arrays(self, data: Buffer, encoded_key: bytes) -> Any:
         """Verify and decode a value that `signed.sign` has signed. Its arrays are not copied."""
@@ -185,6 +190,9 @@ class AppendingCodec(SignedCodec):
 
     This is for secrets that an application gets without a change to its settings. While it is being
     deployed, its other processes do not sign yet, and would fail on any other form.
+
+    While a secret is being rotated, some processes have only the old one, and later only the new
+    one. So each secret adds a signature, which covers the pickle and the signatures before it.
     """
 
     def sign(
@@ -197,8 +205,11 @@ class AppendingCodec(SignedCodec):
 
         if not _is_pickle(buffers, flags):
             return super().sign(buffers, flags, encoded_key)
-        signature = signed_values.signature_of(buffers, flags, self._secret.keys()[0], encoded_key)
-        return (*buffers, signature), flags
+
+        # The first secret signs last, where readers look first.
+        for secret in reversed(self._secret.keys()[:MAX_SIGNATURES]):
+            buffers = (*buffers, signed_values.signature_of(buffers, flags, secret, encoded_key))
+        return buffers, flags
 
     def _sign_new_value(
         self, buffers: Sequence[Piece], flags: int, encoded_key: bytes

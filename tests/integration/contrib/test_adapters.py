@@ -303,16 +303,15 @@ def test_an_unsigned_value_is_absent_for_every_read(
     assert "not signed" in warning
 
 
-def test_cachelib_adds_over_an_unsigned_value(nodes: str, namespace: str) -> None:
+def test_cachelib_does_not_add_over_an_unsigned_value(nodes: str, namespace: str) -> None:
     from tiercluster.contrib.cachelib import TierclusterCache
 
     url = f"tier://{nodes}/{namespace}?timeout={WAIT_TIMEOUT_S}"
     TierclusterCache(url).set("a", "old")
     cache = TierclusterCache(url, hmac_key=KEY)
     assert not cache.has("a")  # or Flask-Caching would take the miss for a cached None
-    assert cache.add("a", "new")
-    assert not cache.add("a", "newer")
-    assert cache.get("a") == "new"
+    assert not cache.add("a", "new")  # The old value may be the lock of a process without a secret.
+    assert TierclusterCache(url).get("a") == "old"
 
 
 def test_the_secret_is_never_pickled() -> None:
