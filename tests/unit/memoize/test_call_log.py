@@ -41,7 +41,7 @@ class Parameters:
 
 
 def lines_of_calls(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [record.message for record in caplog.records if record.name == "tiercluster.procedures"]
+    return [record.message for record in caplog.records if record.name == "tiercluster.calls"]
 
 
 def test_each_call_logs_one_line_at_the_level_debug(

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 _NEVER_HITS: Final = "has never had a cache hit, because the {} had another value in each run"
 
-_log = logging.getLogger("tiercluster.procedures")
+_log = logging.getLogger("tiercluster.calls")
 
 
 class CallLog:
