@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from tests.harness.cluster import ClusterUnderTest
 
-IS_WIDER = "document.documentElement.scrollWidth > innerWidth"
+# Not `innerWidth`, which a phone widens to whatever overflows.
+IS_WIDER = "document.documentElement.scrollWidth > document.documentElement.clientWidth"
 
 
 def texts(selector: str) -> str:

@@ -11,6 +11,7 @@ from tests.chaos.fuzz.seeds import view
 from tests.harness.browser import FOUND, Browser
 from tests.harness.cluster import ClusterUnderTest
 from tests.integration.cli.staged import of_machines
+from tests.integration.monitoring.page_queries import IS_WIDER
 from tiercluster.node.workers.http import HttpServer, MemberReports
 from tiercluster.tiermap import NodeState, TierFailed, TierRef
 
@@ -26,7 +27,6 @@ FOCUSED = "document.activeElement.closest('.tier') !== null"
 OPEN = "document.querySelector('[aria-expanded=true]') !== null"
 NAMESPACES = "document.getElementById('namespaces').textContent"
 HOSTILE = "<img src=x>" + "w" * 150
-IS_WIDER = "document.documentElement.scrollWidth > innerWidth"
 
 
 def break_tiers(cluster: ClusterUnderTest) -> None:

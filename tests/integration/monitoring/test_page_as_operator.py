@@ -90,6 +90,49 @@ def test_without_a_quorum_nothing_old_looks_current(
     assert browser.problems == []
 
 
+def test_an_outage_without_a_quorum_is_not_drawn_as_up_afterwards(
+    cluster: ClusterUnderTest, browser: Browser
+) -> None:
+    with cluster.client() as client:
+        client.set("model", 1, persist=True)
+    cluster.kill("n2", "n3")
+    wait_until(lambda: not page_document(cluster)["quorum"], "n1 has lost the quorum")
+    outage_at = time.time()
+    cluster.restart("n2")
+    cluster.restart("n3")
+    cluster.wait_until_stable()
+
+    browser.open(page_of(cluster))
+    browser.wait_for(texts(".tier .state"), lambda states: states == ["up"] * 9)
+    document = page_document(cluster)
+    began = min(document["events"][0]["time"], document["time"] - 60)
+    share = (outage_at - began) / (document["time"] - began)
+    states_then = browser.run(
+        "[...document.querySelectorAll('.track')].map((track) => [...track.children].findLast("
+        f"(span) => parseFloat(span.style.left) <= {100 * share}).className)"
+    )
+    assert set(states_then[3:]) <= {"span unknown", "span down"}
+    assert not [e for e in document["events"] if e["ref"] == "n1" and e["reason"] == "restarted"]
+
+
+def page_document(cluster: ClusterUnderTest) -> Any:
+    with urlopen(f"{page_of(cluster)}cluster.json") as answer:
+        return json.load(answer)
+
+
+def test_functions_are_called_partial_while_results_may_be_hidden(
+    cluster: ClusterUnderTest, browser: Browser
+) -> None:
+    assert cluster.order("fault", "inject", "n2/cold", "--kind", "eio").code == 0
+    cluster.wait_state("n2/cold", "DOWN")
+    cluster.kill("n3")
+
+    browser.open(page_of(cluster))
+    (note,) = browser.wait_for(texts("#functions-partial:not([hidden])"))
+    assert note.startswith("Partial figures.")
+    assert "n2/cold" in note
+
+
 def test_neither_title_nor_headline_claims_that_all_is_well_without_knowing(
     cluster: ClusterUnderTest, browser: Browser
 ) -> None:

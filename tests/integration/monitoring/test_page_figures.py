@@ -135,7 +135,12 @@ def test_a_namespace_with_a_quota_is_readable_everywhere(
 ) -> None:
     with cluster.client() as client:
         client.namespaced("team-analytics").set("key", bytes(5000))
-        client.namespaced(SCIENTIST).cached(lambda: 1)()
+
+        def study() -> int:
+            return 1
+
+        study.__qualname__ = SCIENTIST
+        client.namespaced(SCIENTIST).cached(study)()
     assert cluster.order("namespace", "limit", "team-analytics", "100MiB").code == 0
 
     for width in (390, 768, 900, 1100, 1280):
@@ -145,7 +150,8 @@ def test_a_namespace_with_a_quota_is_readable_everywhere(
         assert all(box["height"] < 40 for box in browser.run(boxes("#namespaces th"))), width
         assert not browser.run(IS_WIDER), width
 
-    assert all_function_rows(browser)[0][1] == SCIENTIST
+    name, namespace, *_ = all_function_rows(browser)[0]
+    assert (SCIENTIST in name, namespace) == (True, SCIENTIST)
     assert browser.wait_for(texts("#events li:first-child .evidence span")) == [
         "namespace team-analytics",
         "old quota unlimited",

@@ -24,6 +24,7 @@ WAIT_S = 2.5  # of the request that starts a count; the port of a machine waits 
 NO_FUNCTIONS: Mapping[str, Any] = {
     "functions": (),
     "partial": False,
+    "unavailable": (),
     "outdated": False,
     "counting": False,
     "time": None,
@@ -36,7 +37,8 @@ class FunctionCounts:
     """The latest statistics of the cached functions. It is thread-safe.
 
     Args:
-        count: Returns the fields ``functions`` and ``partial``; None if the cluster cannot be read.
+        count: Returns the fields ``functions``, ``partial`` and ``unavailable``; None if the
+            cluster cannot be read.
     """
 
     def __init__(self, count: Callable[[TierMap], dict[str, Any] | None]) -> None:

@@ -14,14 +14,14 @@ from tiercluster.cluster.cluster_store import ClusterStore
 from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.catalog.listings import Listing
-from tiercluster.memoize.catalog.reports import escape_unprintable, short_names
+from tiercluster.memoize.catalog.reports import short_names
 from tiercluster.operations.operations import Operation
 from tiercluster.operations.options import make_options
 from tiercluster.operations.steps import Step, run
 from tiercluster.procedures.api import Api
 from tiercluster.procedures.failures import Swallowed
 from tiercluster.values.keys import Space, encode_text
-from tiercluster.values.labels import label_of
+from tiercluster.values.labels import label_of, printable
 
 MAX_FUNCTIONS = 5000  # Each takes some of the node's memory. Their results take none.
 TIMEOUT_S = 2.0  # for each request
@@ -54,6 +54,7 @@ def functions_document(seeds: Sequence[str], keys: CurveKeys | None) -> dict[str
 
     try:
         with closing(store.connect()) as pool:
+            unavailable = run(store.components_hiding_entries(), run_step)
             all_stats = run(listing.stats(), run_step)
     except TierclusterError, OSError, zmq.ZMQError:
         return None
@@ -62,11 +63,13 @@ def functions_document(seeds: Sequence[str], keys: CurveKeys | None) -> dict[str
     functions = []
     for stats in all_stats:
         labels = {
-            "label": escape_unprintable(names[stats.name]),
+            "label": printable(encode_text(names[stats.name])),
             "namespace_label": label_of(encode_text(stats.namespace)),
         }
         functions.append(asdict(stats) | labels)
-    return {"functions": functions, "partial": listing.is_partial}
+
+    is_partial = listing.is_partial or bool(unavailable)
+    return {"functions": functions, "partial": is_partial, "unavailable": unavailable}
 
 
 def _make_api(store: ClusterStore) -> Api:

@@ -155,3 +155,52 @@ assert.deepEqual(
     { problem: "n1/warm is drained", advice: "restore it" },
   ],
 );
+
+// An event about lost values does not take its node down.
+const loss = [joined, event(2, 20, "n2", "", "LOST"), event(3, 30, "n2", "UP", "DOWN")];
+assert.deepEqual(states(loss, 40, { node: "DOWN", tier: "UP" }), [
+  ["UP", 10, 30],
+  ["DOWN", 30, 40],
+]);
+
+// After an outage without a quorum, nobody knows when the nodes died.
+const spots = (events, seenWell) =>
+  page.blindSpots(events, seenWell).map(({ node, from, to }) => [node, from, to]);
+const outage = [
+  joined,
+  event(2, 500, "cluster", "RUNNING", "STOPPED"),
+  event(3, 501, "n2", "UP", "UP"),
+  event(4, 505, "n3", "UP", "DOWN"),
+  event(5, 510, "n2", "UP", "DOWN"),
+  event(6, 900, "n1", "UP", "DOWN"),
+];
+assert.deepEqual(spots(outage), [
+  ["n2", 10, 501],
+  ["n3", 10, 505],
+]);
+assert.deepEqual(spots(outage, [300, 440, 600])[0], ["n2", 440, 501]);
+assert.deepEqual(spots(life), []);
+const noticedLate = { ...event(2, 100, "n2", "UP", "DOWN"), evidence: { silent_s: 60 } };
+assert.deepEqual(spots([joined, noticedLate]), [["n2", 40, 100]]);
+assert.deepEqual(
+  page
+    .unknownBetween(page.spans(life, "n2", "cold", UP, 80), 25, 65)
+    .map((span) => [span.state, span.from, span.to])
+    .slice(1, 6),
+  [
+    ["UP", 20, 25],
+    ["UNKNOWN", 25, 30],
+    ["DOWN", 30, 50],
+    ["UNKNOWN", 50, 60],
+    ["UNKNOWN", 60, 65],
+  ],
+);
+
+// The headline has the gist of each finding, and only as many as fit.
+const wordy = [..."abc"].map((n) => found("no_vote", n, "failure", `${n.repeat(35)}: because`));
+assert.equal(page.headline(wordy, 9), `${"a".repeat(35)}. ${"b".repeat(35)}. And 1 more`);
+
+// The shards of one machine are no other nodes to ask.
+const onOneHost = (...ids) => ({ node: "n1", nodes: ids.map((id) => ({ id, host: "h" })) });
+assert.equal(page.hasOtherNodes(onOneHost("n1", "n1.1", "n1.2")), false);
+assert.equal(page.hasOtherNodes(onOneHost("n1", "n2")), true);

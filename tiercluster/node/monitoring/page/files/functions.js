@@ -27,15 +27,22 @@ function show(told) {
   $("function-table").hidden = !all.length;
   put($("functions-title"), all.length ? title(told) : "Cached functions");
   $("functions-partial").hidden = !told.partial || told.outdated;
+  put(
+    $("functions-partial"),
+    told.unavailable?.length
+      ? `Partial figures. Some results cannot be counted without ${told.unavailable.join(", ")}.`
+      : "There are more functions than this page can count. The List command shows them all.",
+  );
 
   const counted = told.time == null ? "" : `These figures are from ${moment(told.time)}. `;
   put($("functions-age"), told.outdated ? `${counted}The cluster cannot be read now.` : "");
   const counting = told.counting ? "The results are being counted…" : "";
   put($("functions-time"), told.outdated ? "" : counted + counting);
 
-  // A function that runs uncached stores nothing, and so would be last.
+  // These notes matter however little the function stores.
   const uncached = all.slice(FEW).filter((one) => one.uncached);
-  const listed = isAll ? all : [...all.slice(0, FEW), ...uncached.slice(0, FEW)];
+  const kept = all.slice(FEW).filter((one) => one.kept_across?.length && !one.uncached);
+  const listed = isAll ? all : [all, uncached, kept].flatMap((some) => some.slice(0, FEW));
   $("function-rows").replaceChildren(...listed.flatMap(rows));
   $("more-functions").hidden = listed.length === all.length;
   $("more-functions").textContent = `Show all ${count(all.length)}`;

@@ -26,7 +26,10 @@ const MAX_WORDS = 5; // clauses of the headline
 const WITHOUT_CLUSTER = ["config", "dev", "keygen", "start"]; // commands that take no --cluster
 const DRAINED = ["node_drained", "tier_drained"]; // mere notes, but only an operator can end them
 const MAX_CONTACTS = 3; // other nodes that a command names, if the page's node is lost
-const ROLES = ["VOTER", "NON_VOTER"]; // their events say nothing about a node's health
+const MAX_HEADLINE = 80; // characters of its clauses, unless the first is longer
+const NODE_STATES = ["UP", "DOWN", "LEFT"]; // events about votes or lost values change none
+const NOTICED_S = 5; // with a quorum, a dead node goes DOWN sooner than this
+const RECOVERY_S = 120; // after an outage, until each node has either joined again or gone DOWN
 
 /** A tier's state for readers: DOWN with its node, unless an operator took it out. */
 export function effective(node, tier) {
@@ -41,7 +44,7 @@ export function effective(node, tier) {
  */
 export function spans(events, node, tier, current, now) {
   const ref = `${node}/${tier}`;
-  const mine = events.filter((e) => (e.ref === node && !ROLES.includes(e.to)) || e.ref === ref);
+  const mine = events.filter((e) => (e.ref === node && isOfNode(e)) || e.ref === ref);
   const first = (name, fallback) => mine.find((e) => e.ref === name)?.from ?? fallback;
   const state = { node: first(node, current.node), tier: first(ref, current.tier) };
   const found = [
@@ -62,6 +65,57 @@ export function spans(events, node, tier, current, now) {
   found.at(-1).state = effective(current.node, current.tier); // its event may be on its way
   found.forEach((span, i) => (span.to = found[i + 1]?.from ?? now));
   return found.filter((span) => span.to > span.from || span === found.at(-1));
+}
+
+const isOfNode = (event) => !event.ref.includes("/") && NODE_STATES.includes(event.to);
+
+/**
+ * The periods in which a node may have been dead without a record of it: [{node, from, to}].
+ *
+ * Without a quorum nothing is recorded. Afterwards, such an outage shows only in a node that joins
+ * again although it never went DOWN. It began after the last event, and after the last of the
+ * times `seenWell`. A node is in doubt from then until it has joined again or gone DOWN.
+ */
+export function blindSpots(events, seenWell = []) {
+  const found = [];
+  let lastRecord = events[0]?.time;
+  let outage = null;
+  for (const event of events) {
+    if (event.to === "STOPPED") continue; // A stop may be recorded long after the fact.
+    if (outage && event.time > outage.endedAt + RECOVERY_S) outage = null;
+
+    const endsRun = isOfNode(event) && event.from === "UP";
+    const hasRejoined = endsRun && event.to === "UP";
+    if (hasRejoined && (!outage || outage.settled.has(event.ref))) {
+      const from = Math.max(lastRecord, ...seenWell.filter((time) => time < event.time));
+      outage = { from, endedAt: event.time, settled: new Set() };
+    }
+
+    const hasAnswered = event.by === event.ref && !hasRejoined; // as in a clean stop
+    if (endsRun && !hasAnswered && !outage?.settled.has(event.ref)) {
+      const silentSince = event.time - (event.evidence?.silent_s ?? 0);
+      const from = Math.min(outage?.from ?? Infinity, silentSince);
+      const isUsualDelay = !outage && event.time - from < NOTICED_S;
+      if (!isUsualDelay) found.push({ node: event.ref, from, to: event.time });
+    }
+    if (isOfNode(event)) outage?.settled.add(event.ref);
+    lastRecord = event.time;
+  }
+  return found;
+}
+
+/** These spans, with a period marked as unknown. What was down or drained then stays so. */
+export function unknownBetween(known, from, to) {
+  return known.flatMap((span) => {
+    const isOut = [null, "DOWN", "DRAINED"].includes(span.state);
+    const begins = Math.max(from, span.from);
+    const ends = Math.min(to, span.to);
+    if (isOut || begins >= ends) return [span];
+
+    const before = begins > span.from ? [{ ...span, to: begins }] : [];
+    const after = ends < span.to ? [{ ...span, from: ends }] : [];
+    return [...before, { from: begins, to: ends, state: "UNKNOWN", causes: [] }, ...after];
+  });
 }
 
 /** These spans, with all that follows `since` marked as unknown. A drained tier stays drained. */
@@ -127,15 +181,17 @@ export function headline(findings, tiers) {
     if (one.kind === "cut_off" && !has_quorum) continue; // all of them are
     const word = WORDS[one.kind];
     if (word) groups.set(word, new Set(groups.get(word)).add(one.who ?? one.subject));
-    else groups.set(plain(one.text).replace(/^th/, "Th"), null);
+    else groups.set(plain(one.text.split(/[:;] /)[0]).replace(/^th/, "Th"), null);
   }
   const words = [...groups].map(([word, names]) => {
     if (!names) return word;
     const named = names.size > 3 ? `${names.size} nodes or tiers` : listed([...names]);
     return `${named} ${names.size > 1 ? "are" : "is"} ${word}`;
   });
-  const more = words.length > MAX_WORDS ? [`And ${words.length - MAX_WORDS} more`] : [];
-  if (words.length) return [...words.slice(0, MAX_WORDS), ...more].join(". ");
+  const fits = (_, i) => i === 0 || words.slice(0, i + 1).join(". ").length <= MAX_HEADLINE;
+  const said = words.slice(0, MAX_WORDS).filter(fits);
+  const more = words.length > said.length ? [`And ${words.length - said.length} more`] : [];
+  if (words.length) return [...said, ...more].join(". ");
   return tiers === 0 ? "No node has joined yet" : `All ${tiers} tiers are up`;
 }
 
@@ -215,6 +271,13 @@ export function contacts(told, isLost) {
   const bestFirst = [...new Set([...elsewhere, ...others])];
   const chosen = [...bestFirst.slice(0, MAX_CONTACTS), own].filter(Boolean);
   return chosen.map((node) => node.address).join(",") || null;
+}
+
+/** Whether any node is not just a shard of the page's own, such as n1.3 beside n1. */
+export function hasOtherNodes(told) {
+  const own = told.nodes.find((node) => node.id === told.node);
+  const firstShard = (node) => (node.host ? `${node.host} ${node.id.replace(/\.\d+$/, "")}` : node.id);
+  return told.nodes.some((node) => !own || firstShard(node) !== firstShard(own));
 }
 
 /** A command line that acts on the cluster at this address, whatever the shell's variables say. */

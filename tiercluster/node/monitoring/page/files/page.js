@@ -4,7 +4,18 @@ import { Card } from "./card.js";
 import { useCluster, withCode } from "./commands.js";
 import { h, put, putAll } from "./dom.js";
 import { clock, day, eventItem, moment } from "./events.js";
-import { contacts, count, headline, isTold, isUp, percent, remedies, ticks } from "./history.js";
+import {
+  blindSpots,
+  contacts,
+  count,
+  hasOtherNodes,
+  headline,
+  isTold,
+  isUp,
+  percent,
+  remedies,
+  ticks,
+} from "./history.js";
 import { MachineRow, indexed } from "./machines.js";
 import { fetchJson, poll } from "./poll.js";
 import { NodeRow, head } from "./rows.js";
@@ -15,6 +26,7 @@ const MAX_REMEDIES = 6;
 const FEW = 12; // decisions shown at first
 const RANGES = { "10 min": 600, "1 h": 3600, "1 day": 86400, all: Infinity };
 const MIN_S = 60;
+const MAX_SEEN_WELL = 100;
 const MANY = 8; // with more nodes, the healthy ones can be hidden, and machines begin closed
 
 const $ = (id) => document.getElementById(id);
@@ -28,6 +40,7 @@ const shown = {
   told: null,
   isLost: false,
   silentSince: new Map(), // by id, for nodes that are UP in the map but do not answer
+  seenWell: [], // the last times, before trouble, at which this page saw all nodes answer
 };
 
 // --- asking ---------------------------------------------------------------------------------
@@ -44,9 +57,14 @@ async function ask() {
   }
   if (told.events.length) shown.events = [...shown.events, ...told.events].slice(-told.max_events);
   noteSilence(told, before);
+  if (before && isWell(before) && (shown.isLost || !isWell(told) || told.events.length)) {
+    shown.seenWell = [...shown.seenWell, before.time].slice(-MAX_SEEN_WELL);
+  }
   shown.told = told;
   return told;
 }
+
+const isWell = (told) => told.quorum && told.nodes.every((node) => node.state !== "UP" || isUp(node));
 
 /** Remembers when each silent node was last known to be up. */
 function noteSilence(told, before) {
@@ -73,7 +91,7 @@ function lose() {
     useCluster(contacts(told, true), told.has_keys);
     showRemedies(told); // Their commands need the new addresses too.
     const advice =
-      told.nodes.length > 1
+      hasOtherNodes(told)
         ? "run `tiercluster doctor` to ask the other nodes, or open the dashboard of one of them"
         : `check that ${told.node} is running, and read its log`;
     parts.push(h("span", {}, "What to do: ", ...withCode(advice), "."));
@@ -92,7 +110,8 @@ function show(told) {
   useCluster(contacts(told, false), told.has_keys);
 
   const { events, silentSince } = shown;
-  const view = { events, from, to, silentSince, index: indexed(told) };
+  const blind = Map.groupBy(blindSpots(events, shown.seenWell), (spot) => spot.node);
+  const view = { events, from, to, silentSince, blind, index: indexed(told) };
   const items = told.machines.length ? told.machines : told.nodes;
   fitNames(told);
   rows(items, told).forEach((row, i) => row.update(items[i], told, view));

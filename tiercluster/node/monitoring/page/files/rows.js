@@ -15,10 +15,12 @@ import {
   spans,
   subjects,
   troubles,
+  unknownBetween,
   unknownSince,
 } from "./history.js";
 
 export const WINDOW_S = 60; // of the hit ratio and the lookups per second
+const SKEW_S = 0.001; // keeps the present state visible if another machine's clock is ahead
 const FEW = 10; // events that a tier's panel shows at first
 const CELLS = ["entries", "size", "hits", "rate", "waiting"];
 
@@ -140,6 +142,9 @@ class TierRow {
   update(node, tier, told, view) {
     const current = { node: node.state, tier: tier.state };
     this.spans = spans(view.events, node.id, this.tier, current, told.time);
+    for (const { from, to } of view.blind.get(node.id) ?? []) {
+      this.spans = unknownBetween(this.spans, from, Math.min(to, told.time - SKEW_S));
+    }
     const silentSince = view.silentSince.get(node.id);
     if (silentSince != null) this.spans = unknownSince(this.spans, silentSince);
     this.now = this.spans.at(-1).state ?? tier.state;
@@ -194,7 +199,7 @@ class TierRow {
     // The node's own row says that it is down, or silent.
     const is_told = this.now === "UNKNOWN" || (node.state !== "UP" && this.now === "DOWN");
     this.why.hidden = is_told || (this.now === "UP" && !tier.suspect && !tier.note);
-    const detail = this.spans.at(-1).causes.at(-1)?.evidence.detail;
+    const detail = this.spans.at(-1).causes.findLast((e) => e.evidence.detail)?.evidence.detail;
     const news = aside([tier]) ? [this.asked()] : [tier.reason, detail];
     put(this.why, [since, ...news, tier.note].filter(Boolean).join(" · "));
   }

@@ -6,7 +6,6 @@ import { count, duration, percent, size } from "./history.js";
 import { fetchJson, poll } from "./poll.js";
 
 const EACH_MS = 5000;
-const OLD_S = 60; // from here on, the age of the figures is shown
 
 const $ = (id) => document.getElementById(id);
 
@@ -19,13 +18,14 @@ function show(told) {
   for (const heading of $("usage").querySelectorAll(".quota")) heading.hidden = !hasQuotas;
   put($("usage-partial"), told.partial.length ? `Partial figures. ${told.partial.join("; ")}.` : "");
   const notes = [
-    all.length || told.partial.length ? "" : "The cache is empty.",
+    all.length || told.partial.length || told.age_s ? "" : "The cache is empty.",
     ...all.filter((one) => one.denied).map((one) => `Requests denied in ${one.label}: ${count(one.denied)}.`),
     told.names_hidden ? "The names of namespaces and functions are hidden, because some applications are restricted to certain namespaces. To show the names, set http_shows_names = true in the node's configuration." : "",
     told.sampled ? "Entries and sizes are estimated from a sample." : "",
-    told.age_s > OLD_S ? `The figures are up to ${duration(told.age_s)} old.` : "",
+    told.age_s ? `Entries and sizes may lack the changes of the last ${duration(Math.ceil(told.age_s))}.` : "",
+    all.length ? "Entries include the records of cached functions, tags and locks, which scan does not list." : "",
   ];
-  put($("usage-note"), notes.join(" ").trim());
+  put($("usage-note"), notes.filter(Boolean).join(" "));
 }
 
 function quotaCells(quota) {
@@ -48,7 +48,7 @@ function row(one, total, hasQuotas) {
     h("td", { class: "share" }, share),
     h("td", {}, size(one.bytes)),
     ...(hasQuotas ? quotaCells(one.quota) : []),
-    h("td", {}, count(one.entries)),
+    h("td", { class: "count" }, count(one.entries)),
     h("td", { class: "wide detail" }, size(one.largest_bytes || null)),
     h("td", { class: "wide" }, count(one.hits + one.misses)),
     h("td", {}, percent(one.hits, one.hits + one.misses)),
