@@ -426,8 +426,10 @@ class ClusterWorld:
         """Check that every client can write and read every key without an error."""
         self._call_all()
         self.loop.run(self.loop.now + CALM_S)
-        # The last decision may have only just arrived, and replication follows it.
-        self._wait(self._is_well, AGREE_S, "and stays so")
+        # The last decision may have only just arrived, and replication follows it. If it has
+        # put a replica out of sync once more, the owner waits before it sends copies again.
+        is_out_of_sync = any(member.out_of_sync for member in self.consensus.state.map.members)
+        self._wait(self._is_well, AGREE_S + (IN_SYNC_S if is_out_of_sync else 0.0), "and stays so")
         self.checkers.promises.judge_counts()
         self.checkers.copies.compare(self.plan.is_roomy)
         left = math.inf  # with small caps, a ledger removes only four rows in a commit
