@@ -8,6 +8,9 @@ may miss. Once a copy's node and the slot's holders are well again, they must be
   copy was last known to be current; or
 - the copy was given up for a `Reason`.
 
+A clean stop is no fault. So the copy of a stopped node must outlast one fault, even of the process
+that served its slot: the other holder has the record of changes too.
+
 Only maps, faults and the requests that nodes take are used here, never a node's record of changes.
 """
 
@@ -52,6 +55,15 @@ class _Copy:
     moves: int = 0  # how often the slot's holders have changed since then
     owners: set[str] = field(default_factory=set)  # that maps have named while it was away
     servers: set[str] = field(default_factory=set)  # whose processes may have changed keys past it
+    stopped_process: str | None = None  # that has handed the slot over in a clean stop
+    faults: set[str] = field(default_factory=set)  # the processes that have had one since that stop
+    has_lost_a_server: bool = False
+
+    @property
+    def has_no_record(self) -> bool:
+        """Whether nobody need know any more which keys have changed past this copy."""
+        has_second_record = self.stopped_process is not None and len(self.faults) <= 1
+        return self.has_lost_a_server and not has_second_record
 
 
 @dataclass(slots=True)
@@ -129,6 +141,7 @@ class IntactDisks:
         self._give_up_all(Reason.RECORD_LOST, lambda _, copy: name in copy.owners - copy.servers)
 
     def process_ended(self, node: SimNode) -> None:
+        self._note_fault(node.process_id, is_clean_stop=bool(node.disk.marker))
         self._lose_record(node.name)
         if not node.disk.marker:
             self._give_up_all(
@@ -144,6 +157,8 @@ class IntactDisks:
         staying = {}
         for was in old.members:
             member = new.member(was.id)
+            if member and _has_failed(was, member):
+                self._note_fault(was.process, is_clean_stop=False)
             if member is None or is_disk_retired(member):
                 self.lose_disk(was.id)
             if member and member.state is NodeState.UP and member.incarnation == was.incarnation:
@@ -173,6 +188,9 @@ class IntactDisks:
                 if slot.holders and member.serves and not member.out_of_sync:
                     self._give_up(slot, name, Reason.DISPLACED)
                     continue
+                if member.stopping and member.handed_over and len(slot.holders) > 1:
+                    copy.stopped_process = member.process
+                    copy.faults = {other.process for other in self._map.up if _is_behind(other)}
             copy.is_away = True
             copy.owners.update(slot.holders[:1])
 
@@ -248,7 +266,18 @@ class IntactDisks:
         )
 
     def _lose_record(self, name: str) -> None:
-        self._give_up_all(Reason.RECORD_LOST, lambda _, copy: name in copy.servers)
+        for slot in self._slots.values():
+            for copy in slot.copies.values():
+                copy.has_lost_a_server |= name in copy.servers
+        self._give_up_all(Reason.RECORD_LOST, lambda _, copy: copy.has_no_record)
+
+    def _note_fault(self, process: str, *, is_clean_stop: bool) -> None:
+        """Count a process that has ended or fallen behind against the copies of stopped nodes."""
+        for slot in self._slots.values():
+            for copy in slot.copies.values():
+                if not (is_clean_stop and process == copy.stopped_process):
+                    copy.faults.add(process)
+        self._give_up_all(Reason.RECORD_LOST, lambda _, copy: copy.has_no_record)
 
     def _give_up_all(self, reason: Reason, applies: Callable[[str, _Copy], bool]) -> None:
         for slot in self._slots.values():
@@ -263,6 +292,15 @@ class IntactDisks:
 
     def _explain(self, slot: _Slot, name: str, text: str) -> None:
         self._loop.note("-", f"slot {slot.number}: the copy of {name} {text}")
+
+
+def _has_failed(was: Member, member: Member) -> bool:
+    is_voted_out = was.state is NodeState.UP and member.state is not NodeState.UP
+    return _is_behind(member) or (is_voted_out and not member.has_stopped_cleanly)
+
+
+def _is_behind(member: Member) -> bool:
+    return bool(member.out_of_sync or member.catching_up)
 
 
 def _is_last_drained(old: TierMap, new: TierMap) -> bool:

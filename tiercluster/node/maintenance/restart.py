@@ -44,6 +44,7 @@ from typing import NamedTuple, assert_never
 
 import cbor2
 
+from tiercluster.cluster.protocol.messages import SlotHistory
 from tiercluster.cluster.protocol.routing import SLOTS, holders, holders_and_guests
 from tiercluster.node.common.cold_messages import (
     ColdClose,
@@ -106,10 +107,11 @@ _NOTHING_TO_KEEP = ColdReady(keepable=False, incarnation="", generation=0, failu
 
 
 class FrozenState(NamedTuple):
-    """The slots and the unreplicated changes that a running process had when its store froze."""
+    """The slots, unreplicated changes and change logs of a running process when its store froze."""
 
     snapshot: SlotSnapshot
     unreplicated: Unreplicated
+    change_logs: Sequence[SlotHistory]
 
 
 class DiskState(Enum):
@@ -507,6 +509,7 @@ class Startup(Job):
             snapshot = frozen.snapshot
             is_expected = me.saved_incarnation == snapshot.incarnation
             if is_expected and not self._was_emptied_since(snapshot):
+                self._continue_change_logs(frozen)
                 self._resume_replication(snapshot, frozen.unreplicated, self.store.min_epochs)
 
         if me is None or not me.incarnation or me.incarnation != ownership.incarnation:
@@ -566,6 +569,22 @@ class Startup(Job):
         self.found_on_disk = None
         self.missed_changes = None
         self.saved_entry_count = 0
+
+    def _continue_change_logs(self, frozen: FrozenState) -> None:
+        """Continue the logs that this process kept until a stop, for the slots that it owns now."""
+        # That includes the slots of an owner that has not come back. Otherwise:
+        # 1. A is stopped for maintenance. C stands in for it, logs the changes, and copies nothing.
+        # 2. The owner B dies. That is the second of three voters, so the cluster counts as stopped.
+        # 3. A returns with the only copies. Without C's log, it would have to discard them.
+        snapshot = frozen.snapshot
+        is_same_history = snapshot.map.recovery == self.view.map.recovery
+        if not is_same_history or not self._held_slots_until_stop(snapshot):
+            return
+
+        current_holders = holders(self.view.map)
+        self.peering.inherit_logs(
+            log for log in frozen.change_logs if _owner(current_holders[log.slot]) == self.view.node
+        )
 
     def _assess_validity(self, me: Member, disk: _OpenedDisk) -> Validity:
         """Work out from the tier map how far the entries on the disk can still be trusted."""
@@ -692,7 +711,8 @@ class Startup(Job):
         change_logs = []
         if snapshot.map.recovery == self.view.map.recovery:
             change_logs = [log for log in disk.header.histories if log.slot in owned_slots]
-        self.peering.inherit(snapshot.map.version, disk.header.changes_in_flight, change_logs)
+        self.peering.inherit(snapshot.map.version, disk.header.changes_in_flight)
+        self.peering.inherit_logs(change_logs)
 
         # An owned slot that is not valid takes a replica's values. Before a client sees those, our
         # disk must record that its own are invalid, as the next commit does. Otherwise:

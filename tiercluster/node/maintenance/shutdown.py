@@ -160,7 +160,7 @@ class Shutdown(Job):
 
         # Also keep the logs of the keys that changed while other nodes were away.
         change_logs = store.change_log.slots
-        logged_slots = sorted(owned_slots.intersection(change_logs))
+        logged_slots = sorted(slots.intersection(change_logs))
         self._change_logs = [change_logs[slot].history(slot) for slot in logged_slots]
         self._unreplicated = unreplicated
         self._changes_in_flight = changes_in_flight
@@ -178,7 +178,7 @@ class Shutdown(Job):
         `Startup` then resumes from the entries in memory.
         """
         self.store.unfreeze()
-        self.startup.in_memory = FrozenState(self.snapshot, self._unreplicated)
+        self.startup.in_memory = FrozenState(self.snapshot, self._unreplicated, self._change_logs)
 
     def begin(self, now: float, grace_s: float) -> None:
         """Start saving; call `freeze` first. Saving ends after ``grace_s`` without progress."""
@@ -432,6 +432,6 @@ class Shutdown(Job):
         header = Header.of(store, snapshot.encode(), self.wall.stamp(now), self._changes_in_flight)
         header = header._replace(
             commits=self.ledger_writer.commits_on_disk,
-            logs=[plain_log(log) for log in self._change_logs],
+            logs=[plain_log(log) for log in self._change_logs if log.slot in snapshot.owned],
         )
         return encode_index(store, header, self._unreplicated)

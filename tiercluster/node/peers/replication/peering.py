@@ -86,7 +86,7 @@ class Peering(Job):
         # whenever the slot changes its owner or loses a replica.
         self._logs = store.change_log.slots
         self._interval_start_versions = [0] * SLOTS  # map versions; each is an upper bound
-        self._saved_logs: dict[int, SlotHistory] = {}  # left by the previous process
+        self._saved_logs: dict[int, SlotHistory] = {}  # from before a stop of the cluster
         self._discard_logs_at = inf  # infinite while a member is away
 
         # The store counts how often it has lost entries. The logs have recorded losses up to here.
@@ -134,23 +134,23 @@ class Peering(Job):
 
         return changes_by_slot
 
-    def inherit(
-        self,
-        version: int,
-        changes_in_flight: Mapping[int, ChangedKeys],
-        logs: Iterable[SlotHistory],
-    ) -> None:
-        """Take over the change logs from an earlier process's disk, for the next `use_map`.
+    def inherit(self, version: int, changes_in_flight: Mapping[int, ChangedKeys]) -> None:
+        """Continue from an earlier process's disk.
 
         Args:
             version: The map version under which the disk was written.
             changes_in_flight: By slot, the changes that another holder may have been missing at
                 that time.
-            logs: The saved logs. The caller must ensure that no node has served their slots since.
         """
-        self._saved_logs = {log.slot: log for log in logs}
         self._last_held_version = version
         self._in_flight_at_stop = changes_in_flight
+
+    def inherit_logs(self, logs: Iterable[SlotHistory]) -> None:
+        """Take over change logs from before a stop of the cluster, for the next `use_map`.
+
+        The caller must ensure that no node has served their slots since.
+        """
+        self._saved_logs = {log.slot: log for log in logs}
 
     def freeze(self) -> Mapping[int, ChangedKeys]:
         """Return the changes that other copies may lack as this node stops, and keep a snapshot.
@@ -224,7 +224,7 @@ class Peering(Job):
         if is_storing_slots:
             self._last_held_version = new.version
 
-        # The logs that the previous process has saved are valid for this one map only.
+        # The logs from before a stop are valid for this one map only.
         saved_logs = self._saved_logs
         self._saved_logs = {}
 
@@ -244,7 +244,7 @@ class Peering(Job):
 
         moved_slots = self._update_logs(old, new)
 
-        # Continue the logs that the previous process has saved.
+        # Continue the logs from before the stop.
         for slot in saved_logs.keys() & moved_slots:
             self._logs[slot].prepend_saved(saved_logs[slot])
 
