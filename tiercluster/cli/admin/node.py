@@ -8,7 +8,14 @@ from tiercluster.cli.connections import fetch_view, open_admin, read_view
 from tiercluster.cli.exit_codes import Code, Stop
 from tiercluster.cli.groups import CommandGroup
 from tiercluster.cli.invocation import invocation_of
-from tiercluster.cli.options import force_drain_flag, json_flag, reach_cluster, wait_flags
+from tiercluster.cli.options import (
+    DEFAULT_WAIT_S,
+    Seconds,
+    force_drain_flag,
+    json_flag,
+    reach_cluster,
+    wait_flags,
+)
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.client.admin import Admin
 from tiercluster.cluster.protocol.last_copies import kept_by_stopped
@@ -20,6 +27,7 @@ from tiercluster.tiermap import (
     NodeState,
     OutcomeCode,
     RemoveNode,
+    Tier,
     TierMap,
     listed,
 )
@@ -27,6 +35,17 @@ from tiercluster.tiermap import (
 from . import proposals, voter
 from .documents import node_list_document
 from .goals import Intent, reasons_nodes_are_needed
+from .stopped_nodes import reasons_disks_are_needed, stopped_with_copies
+
+removal_timeout_flag = click.option(
+    "--timeout",
+    type=Seconds(min=0),
+    default=DEFAULT_WAIT_S,
+    show_default=True,
+    metavar="S",
+    help="Seconds to wait for the new voters, and for the new copies. After that, this command "
+    "exits with code 5.",
+)
 
 
 @click.group(cls=CommandGroup)
@@ -93,10 +112,11 @@ def drain(
 ) -> None:
     """Take a node or a host out of service and move its keys to the other nodes.
 
-    All shards of the node are drained. The node stays DRAINING until the other nodes have all the
-    replicas they need; --wait shows what is still missing. The cluster refuses (exit code 6) if too
-    little would remain in service, or if the last copy of an expensive or frequently read value
-    would be lost. Nothing is drained then.
+    All shards of the node are drained. The node stays DRAINING, and keeps its disk, until the other
+    nodes have made new copies of its values; --wait shows what is still missing. The cluster
+    refuses (exit code 6) if too little would remain in service, if the last copy of an expensive or
+    frequently read value would be lost, or if the node is stopped and its copies have not been
+    replaced yet. Nothing is drained then.
 
     \b
     Example:
@@ -132,7 +152,7 @@ def restore(ctx: click.Context, id_: str, wait: bool, timeout: float, as_json: b
     is_flag=True,
     help="Remove the node even if it is UP or a voter, and even if values may be lost.",
 )
-@voter.timeout_flag
+@removal_timeout_flag
 @reach_cluster
 @json_flag
 @click.pass_context
@@ -143,6 +163,9 @@ def remove(ctx: click.Context, id_: str, force: bool, timeout: float, as_json: b
     UP. A removed node has the state LEFT: commands no longer list it, and it cannot rejoin until
     you run `node restore`. Its credentials stay valid until you revoke them: delete its .key file
     on every node, and send the nodes SIGHUP.
+
+    A node that was stopped cleanly is removed only when the other nodes have replaced the copies on
+    its disk. The command waits for that.
 
     If the node is a voter, a healthy non-voter takes its vote. If there is no such node, the
     removal is refused until you have run `voter remove` on the voter.
@@ -166,6 +189,7 @@ def remove(ctx: click.Context, id_: str, force: bool, timeout: float, as_json: b
         if down_members and not force:
             _check_loses_nothing(read_view(admin), target.nodes)
             _hand_over_votes(admin, down_members, timeout)
+            _wait_until_disks_are_replaced(admin, target, timeout)
         command = RemoveNode(
             node=target.node, force=force, along=target.along, **proposals.envelope()
         )
@@ -197,6 +221,38 @@ def _hand_over_votes(admin: Admin, leaving: list[Member], timeout: float) -> Non
         if not voter.hand_over_vote(admin, node, timeout):
             text = f"{node} is a voter and would still count toward the quorum"
             raise Stop(Code.REFUSED, f"{text}: {new_voter_for(admin.hello(), node)}")
+
+
+def _wait_until_disks_are_replaced(admin: Admin, target: proposals.Target, timeout: float) -> None:
+    """Have the other nodes copy what is on a stopped node's disk, before the removal gives it up.
+
+    If another node fails meanwhile, the stopped node can still be started with its values.
+    """
+    tier_map = admin.hello()
+    stopped = stopped_with_copies(tier_map, target.nodes)
+    members = [member for member in tier_map.present if member.id in target.nodes]
+    keeps_replicas = len(tier_map.present) - len(members) >= MIN_MEMBERS_FOR_COPIES
+    is_refused_anyway = kept_by_stopped(members) or any(member in tier_map.up for member in members)
+    if not stopped or not keeps_replicas or is_refused_anyway:
+        return
+    if not reasons_disks_are_needed(read_view(admin), stopped):
+        return
+
+    # The others begin to copy when they see that the node will not be back with its memory.
+    first, *along = stopped
+    memory = proposals.Target(first, (Tier.HOT, Tier.WARM), tuple(along))
+    proposals.propose(admin, proposals.build_drain(memory), target.name)
+
+    try:
+        proposals.poll_until_ready(
+            lambda view: reasons_disks_are_needed(view, stopped), admin, timeout, wanted="removed"
+        )
+    except Stop as stop:
+        advice = (
+            f"{target.name} keeps its disk until the other nodes have all copies. Repeat this "
+            f"command, or start {target.name} and run `tiercluster node restore {target.name}`"
+        )
+        raise Stop(stop.code, f"{stop}. {advice}") from None
 
 
 def _check_loses_nothing(view: View, nodes: tuple[str, ...]) -> None:
@@ -238,7 +294,7 @@ def join(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
 @node.command()
 @click.argument("old")
 @click.argument("new")
-@voter.timeout_flag
+@removal_timeout_flag
 @reach_cluster
 @json_flag
 @click.pass_context

@@ -47,6 +47,7 @@ from tiercluster.tiermap import (
 
 from .documents import state_of
 from .goals import Goal, Intent, Step, judge
+from .stopped_nodes import refusal_for_stopped_nodes, stopped_with_copies
 
 MAX_WHO_BYTES = 120  # of user@host; a command takes 128
 CONFIRM_S = 5.0  # without --wait: until the members know of the decision, and probes succeed
@@ -196,6 +197,10 @@ def achieve(
         loss = loss_by(command, admin.hello(), admin.status_of)
         if loss:
             click.echo(f"warning: {loss}", err=True)
+    elif isinstance(command, Drain) and stopped_with_copies(admin.hello(), target.nodes):
+        refusal = refusal_for_stopped_nodes(read_view(admin), command)
+        if refusal:
+            raise Stop(Code.REFUSED, refusal)
 
     subject = target.name if intent is Intent.REMOVE else str(target)
     decided = propose(admin, command, subject)

@@ -39,6 +39,7 @@ from . import proposals
 from .documents import hit_ratio, reason_of, state_of, tier_list_document
 from .events import print_events
 from .proposals import Target, parse_target
+from .stopped_nodes import refusal_for_stopped_nodes
 
 # Where the entries of a drained cold tier go if other nodes can take over its keys.
 _TO_OTHER_NODES = "other nodes, which would store them instead"
@@ -376,7 +377,9 @@ def preview(view: View, member: Member, drain: Drain) -> Preview:
     outcome = outcome_of(apply(MapState(view.map), drain), drain.id)
     refused = outcome.reason if outcome and outcome.code is OutcomeCode.REFUSED else ""
     if not (refused or drain.force):
-        refused = loss_by(drain, view.map, view.statuses.get)
+        refused = refusal_for_stopped_nodes(view, drain) or loss_by(
+            drain, view.map, view.statuses.get
+        )
     return Preview(
         ref, refused, _describe_destination(view, member, ref.tier), view.statuses.get(ref.node)
     )

@@ -253,10 +253,13 @@ def test_a_removal_that_ends_replication_waits_for_complete_owners(
     assert run("node", "remove", "n2").out.startswith("n2 was already removed (state LEFT, ")
 
 
-def test_a_removal_that_leaves_three_nodes_does_not_wait(run: Run, cluster: StagedCluster) -> None:
+def test_the_removal_of_a_dead_node_that_leaves_three_does_not_wait(
+    run: Run, cluster: StagedCluster
+) -> None:
     cluster.commit(joined("n4"))
     run("voter", "remove", "n2")
-    cluster.commit(stopped("n2"))
+    members = (replace(m, state=NodeState.DOWN) if m.id == "n2" else m for m in cluster.map.members)
+    cluster.state = replace(cluster.state, map=replace(cluster.map, members=tuple(members)))
     cluster.said = {"n3": {"counters": {"slots_to_backfill": 3}}}
     assert run("node", "remove", "n2").code == 0
 

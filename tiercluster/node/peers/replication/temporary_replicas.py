@@ -118,8 +118,11 @@ def _is_expected(member: Member, away_s: float) -> bool:
 
 def _has_stopped(member: Member) -> bool:
     """Whether the member has made a planned stop with its data, and so is expected back."""
-    if not member.has_usable_tier:
-        return False  # it was drained
+    is_memory_drained = all(
+        member.tier(tier).admin is AdminState.OUT for tier in (Tier.HOT, Tier.WARM)
+    )
+    if is_memory_drained or not member.has_usable_tier:
+        return False  # It was drained, or `node remove` is waiting for the copies.
     if member.state is NodeState.UP:
         return member.handed_over
     return member.has_stopped_cleanly
