@@ -143,6 +143,7 @@ if TYPE_CHECKING:
         ValuesLost,
         VoterReady,
     )
+    from .drains import awaits_stand_ins, disks_awaited_by_drain, needs_stand_ins
     from .machine import (
         apply,
         apply_frame,
@@ -155,7 +156,7 @@ else:
     def __getattr__(name: str) -> object:
         """Import the commands and the state machine when one of their names is first used."""
         if name in __all__:
-            for module_name in (".commands", ".command_encoding", ".machine"):
+            for module_name in (".commands", ".command_encoding", ".machine", ".drains"):
                 module = import_module(module_name, __name__)
                 if hasattr(module, name):
                     return getattr(module, name)
@@ -247,6 +248,7 @@ __all__ = [
     "apply",
     "apply_frame",
     "are_different_clusters",
+    "awaits_stand_ins",
     "brief",
     "check_domain_name",
     "check_node_id",
@@ -256,6 +258,7 @@ __all__ = [
     "decode_map",
     "decode_state",
     "diff",
+    "disks_awaited_by_drain",
     "encode_command",
     "encode_delta",
     "encode_event",
@@ -267,6 +270,7 @@ __all__ = [
     "has_working_disk",
     "listed",
     "members_that_must_sync",
+    "needs_stand_ins",
     "outcome_of",
     "patch",
     "process_id_for",

@@ -205,7 +205,7 @@ class ReasonCode(StrEnum):
     DRAIN_GIVEN_UP = "drain_given_up"
     DRAINED = "drained"
     RESTORED = "restored"
-    DISK_UNPLACED = "disk_unplaced"  # only in events: a failed disk no longer counts as a replica
+    DISK_UNPLACED = "disk_unplaced"  # only in events: a disk no longer counts as a replica
     DISK_PLACED = "disk_placed"  # only in events: that disk counts as a replica again
 
     # Members

@@ -15,6 +15,10 @@ holders have been out since all of them last said that they are complete.
 | owners resumed from their ledgers | any miss in slots without a whole replica |
 | one holder was out, and the network or a process was disturbed | a plain read, meanwhile |
 
+A drain never counts as one of those holders, unless it is forced or the node has a fault too: the
+drained node must leave all copies behind. A stopped node takes its copies with it, and must bring
+the persistent ones back (`intact_disks`).
+
 Holders that share a zone, or a host, count as one if the copies could have been in another: on a
 member that served, and was in sync with their owner.
 
@@ -75,6 +79,7 @@ class _Slot:
 
     number: int
     out: set[str] = field(default_factory=set)
+    missing: set[str] = field(default_factory=set)  # those of `out` that were not merely drained
     copies: int = 2  # that it had when it was last complete
     is_spread: tuple[bool, bool] = (False, False)  # it could be then: over domains, over machines
     has_fault: bool = False
@@ -111,6 +116,9 @@ class Excuses:
         self._sick_tiers: defaultdict[str, set[str]] = defaultdict(set)
         self._forced: set[str] = set()
         self._stopped: set[str] = set()  # by the book, and not back yet
+        # Their disks were given up while they were not running. The command line refuses that
+        # while copies are missing, but the simulated operators do not use it.
+        self._retired_while_away: set[str] = set()
         self._spills: dict[str, int] = {}
         self._disturbed_until = -INF
         self._parts = _Slot(PARTS)  # all parts of large values, which any node may hold
@@ -228,6 +236,12 @@ class Excuses:
         old = self.map
         before = self.holders
         self.map = new
+        for member in new.members:
+            was = old.member(member.id)
+            if member.disk.admin is AdminState.IN:
+                self._retired_while_away.discard(member.id)
+            elif was and was.disk.admin is AdminState.IN and not was.can_hold_entries:
+                self._retired_while_away.add(member.id)
         if self._plan.has_persistence:
             self._durability.committed(command, new)
         if old.is_stopped or new.is_stopped:
@@ -243,7 +257,9 @@ class Excuses:
         # These leave the holders in this map, before `look` can see their processes let go.
         gone = {m.id for m in new.members if m.handed_over}
         for number, slot in self._slots.items():
-            slot.out |= gone.intersection(before[number]).difference(self.holders[number])
+            departed = gone.intersection(before[number]).difference(self.holders[number])
+            slot.out |= departed
+            slot.missing |= departed - self._merely_drained()
             is_single = slot.is_single or old.copies == 1 or new.copies == 1
             if is_single and before[number][:1] != self.holders[number][:1]:
                 slot.moved_in = new.version
@@ -412,6 +428,7 @@ class Excuses:
             self._disturbed_until = now + AFTER_S
         self.faulty = {node.name for node in nodes if self._is_faulty(node)}
         out = self.faulty | {node.name for node in nodes if self._is_worked_on(node)}
+        missing = out - self._merely_drained()
         backfilled = self._ask(nodes) - out if clears else set()
         if self._plan.has_persistence:
             self._durability.look(nodes, backfilled if clears else None)
@@ -424,22 +441,37 @@ class Excuses:
                 slot.is_spread = is_spread[names[0]] if names else (False, False)
             if slot.out and len(names) > 1 and backfilled.issuperset(names):
                 slot.out = set()
+                slot.missing = set()
                 slot.has_fault = False
                 slot.is_single = False
                 slot.copies = max(2, min(self.map.copies, len(names)))
             if len(names) < 2:
                 slot.out.add(NOBODY)
                 slot.is_single |= is_single
+                if missing.issuperset(names):  # The last holder is out, too.
+                    slot.missing.add(NOBODY)
             if not out.isdisjoint(names):
                 slot.out |= out.intersection(names)
+                slot.missing |= missing.intersection(names)
                 slot.has_fault |= not self.faulty.isdisjoint(names)
-            are_all_out = len(slot.out) >= (2 if slot.is_single else slot.copies)
+            are_all_out = len(slot.out) >= 2 if slot.is_single else len(slot.missing) >= slot.copies
             if are_all_out and (slot.has_fault or slot.is_single) and not self._is_one(slot):
                 self._may_lose(slot, names, out)
             if is_disturbed and len(slot.out) > (NOBODY in slot.out):
                 slot.unreachable_at = now
         if self._plan.has_parts:
-            self._look_at_parts(out, clears)
+            self._look_at_parts(missing, clears)
+
+    def _merely_drained(self) -> set[str]:
+        """Return the nodes that have no fault, and whose disks' copies a drain has to pass on.
+
+        Without replicas, or without enough other disks, a drain cannot do that.
+        """
+        members = self.map.present
+        drained = {member.id for member in members if member.disk.admin is not AdminState.IN}
+        if self.map.copies == 1 or len(members) - len(drained) < self.map.copies:
+            return set()
+        return drained - self.faulty - self._retired_while_away
 
     def _counted(self, names: tuple[str, ...]) -> tuple[str, ...]:
         """Return the holders whose faults can excuse a miss.
@@ -454,7 +486,7 @@ class Excuses:
     def _look_at_parts(self, out: set[str], clears: bool) -> None:
         """Update which nodes may lack their copies of parts.
 
-        Parts are copied apart from their slots, and may be complete later. Planned work passes on
+        Parts are copied apart from their slots, and may be complete later. A stop passes on
         only one copy of each. A disk that was full has its copies back only when no node reports
         any for which it had no room; but for values of high rank there is always room.
         """

@@ -1,4 +1,4 @@
-"""Two holders that are out excuse a miss if a fault had a part in it, and only then."""
+"""Two holders that are out excuse a miss if a fault had a part in it, but a drain never does."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from tests.simulation.worlds.plan import plan_of
 from tests.simulation.worlds.world import ClusterWorld, small_ring
-from tiercluster.tiermap import Member, NodeState
+from tiercluster.tiermap import TIERS, Drain, Member, NodeState, encode_command
 
 from . import internals
 
@@ -20,6 +20,7 @@ class Story:
     def __init__(self, places: tuple[str, ...]) -> None:
         plan = replace(plan_of(0), nodes=3, replicas=2, stop_grace_s=8.0)
         plan = replace(plan, is_roomy=False, late=0, clients=0, places=places)
+        plan = replace(plan, has_persistence=True)
         self.world = world = ClusterWorld(0, plan=plan)
         world.consensus.snapshots = 0.0  # a skipped map would be a fault that no story tells
         self.n1, self.n2, self.n3 = world.nodes
@@ -78,6 +79,34 @@ def test_an_owner_that_stops_while_its_replica_returns_excuses_nothing(story: St
     story.n1.stop()
     story.until(lambda: not story.n1.is_up)
     assert (story.is_excused, story.slots_lost) == (False, 0)
+
+
+@pytest.mark.slow
+def test_a_drain_and_one_crash_excuse_nothing(story: Story) -> None:
+    drain = Drain(id="drain", by="operator", node="n1", tiers=TIERS)
+    story.world.consensus.propose("n1", encode_command(drain))
+    story.until(lambda: story.member("n1").is_draining_all_tiers)
+    story.n2.crash()
+    story.until(lambda: story.member("n2").state is NodeState.DOWN)
+    assert not story.is_excused
+
+
+@pytest.mark.slow
+def test_a_stop_and_the_loss_of_one_disk_excuse_no_persistent_value(story: Story) -> None:
+    loop = story.world.loop
+    loop.run(loop.now + 3.0)
+    story.n1.stop()
+    story.until(lambda: not story.n1.is_up)
+    loop.run(loop.now + 0.5)
+
+    story.n2.crash()
+    story.excuses.wiped(story.n2)
+    story.n1.start()
+    story.n2.start()
+    story.world.wait_until_well(30.0)
+    loop.run(loop.now + 3.0)
+    assert story.is_excused
+    assert not story.excuses.may_be_lost(story.key, story.since, story.since, asked_at=loop.now)
 
 
 @pytest.mark.slow

@@ -16,6 +16,7 @@ from tiercluster.node.store.entries.sweep import Purge
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.verbs import Verbs
 from tiercluster.node.store.entries.walk import Walk
+from tiercluster.tiermap import drains
 
 from .planting import COPIES, EXPIRED, Bug, all_of, only, set_to, wrapped
 
@@ -121,6 +122,9 @@ LOSS_BUGS: dict[str, Bug] = {
     "a drained disk is not backfilled": _of_users(
         wrapped(EntryStore, "abandon", _disk_goes_unnoticed), 0, COMPLETE, LOST
     )._replace(changes={"work": ("drain_tier",)}),
+    "a drained node hands over before other disks replace its own": _of_users(
+        set_to(drains, "refusal_of_exclusion", lambda tier_map, node: "planted"), 1, LOST, COMPLETE
+    )._replace(changes={"work": ("crash_in_a_drain",), "replicas": 2, "is_roomy": False}),
     "a backfill outruns the disk": _of_users(
         all_of(
             set_to(Tiering, "pressure", property(lambda self: 0)),

@@ -39,7 +39,10 @@ FILLERS = 30  # filler keys per node: they push the others out of memory
 GROUPS = 12  # prefixes of the users' keys, in each namespace
 SLOW_DISK = 3e5  # bytes a second
 WORK = ("restart", "restart", "stop_all", "drain_node", "drain_tier", "drain_tier", "remove")
-MISHAPS = ("crash", "stop_all_badly", "sicken", "sicken", "sicken_heir", "sicken_heir")
+MISHAPS = (
+    *("crash", "stop_all_badly", "sicken", "sicken", "sicken_heir", "sicken_heir"),
+    "crash_in_a_drain",
+)
 PAUSES_S = (0.05, 0.3, 0.7, 1.5, 4.0)  # how long a process is stopped by a signal
 FAULTS = (
     ("crash", 10),

@@ -15,6 +15,7 @@ from .plan import PLACES, Plan
 from .workload import Operators
 
 LOOK_S = 0.1
+GLANCE_S = 0.002  # less than copying a slot takes
 BEGIN_S = 0.8  # the cache is filled first
 ASKED_S = 3.0  # until an operator gives up on a drain or a removal, and restores
 
@@ -136,6 +137,22 @@ class Rota:
         self._operators.inject(node.name, tier, self._random.choice(("eio", "eio", "corrupt")))
         yield self._pause()
         self._operators.inject(node.name, tier, "")
+
+    def _crash_in_a_drain(self, node: SimNode) -> Work:
+        """Drain a node, and crash another at a random moment, or just after the handover."""
+
+        def has_handed_over() -> bool:
+            member = self._excuses.map.member(node.name)
+            return member is not None and member.handed_over
+
+        self._operators.drain(node.name)
+        crash_at = self._loop.now + self._random.uniform(0.0, ASKED_S)
+        while not has_handed_over() and self._loop.now < crash_at:
+            yield GLANCE_S
+
+        others = [other for other in self._nodes if other is not node and other.is_up]
+        yield from self._crash(self._random.choice(others))
+        self._operators.restore(node.name)
 
     def _sicken_heir(self, node: SimNode) -> Work:
         """Drain a node, and fail a tier that has just taken over its keys."""

@@ -16,7 +16,15 @@ from typing import NamedTuple
 from tiercluster.cluster.protocol.last_copies import large_value_parts
 from tiercluster.node.monitoring.health.findings import Finding, FindingKind, findings
 from tiercluster.node.monitoring.health.view import View
-from tiercluster.tiermap import Member, NodeState, Tier, TierRef, TierState
+from tiercluster.tiermap import (
+    Member,
+    NodeState,
+    Tier,
+    TierRef,
+    TierState,
+    disks_awaited_by_drain,
+    listed,
+)
 
 
 class Intent(IntEnum):
@@ -260,11 +268,23 @@ def _reasons_for_delay(goal: Goal, view: View, member: Member) -> list[str]:
     if goal.restores:
         return causes
     if Tier.COLD in goal.tiers:
+        causes += _describe_awaited_disks(view, member)
         causes += _describe_pending_parts(view, member.id)
     return [
         *causes,
         *reasons_nodes_are_needed(view, goal.nodes),
         *_describe_earlier_drains(goal, view, member),
+    ]
+
+
+def _describe_awaited_disks(view: View, member: Member) -> list[str]:
+    """Return a message if a drain cannot finish because other nodes or disks are out of service."""
+    absent = disks_awaited_by_drain(view.map, member)
+    if not absent:
+        return []
+    return [
+        f"{member.id} keeps its disk, because its values would have fewer copies without it while "
+        f"the disk of {listed(absent)} is out of service (bring that back, or add --force)"
     ]
 
 

@@ -3,9 +3,10 @@
     included --no writes for LONG_OUTAGE_S--> excluded --it works, and has its copies--> included
 
 While the disk is excluded, the next members on each slot's list store its copies
-(`cluster/protocol/routing.py`). Ceph likewise marks a disk "out" some time after "down". A drain
-needs no proposal: the map excludes a drained disk by itself. A read-only disk is reported at once,
-because no breaker does that for it. See docs/design/failover.md#dead-disks.
+(`cluster/protocol/routing.py`). Ceph likewise marks a disk "out" some time after "down". A disk
+that is being drained is excluded at once: by the map itself, or by a proposal from here if the
+whole node is drained. A read-only disk is reported at once too, because no breaker does that for
+it. See docs/design/failover.md#dead-disks.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from tiercluster.tiermap import (
     TierMap,
     evidence,
     has_working_disk,
+    needs_stand_ins,
     refusal_of_exclusion,
 )
 
@@ -69,6 +71,12 @@ class DiskPlacement:
                 id="", by=me.id, node=me.id, incarnation=me.incarnation, is_read_only=is_read_only
             )
             proposals.append(Proposal("read-only", (me.incarnation, is_read_only), command))
+
+        # A drained disk is erased, so other disks must get its copies first.
+        if needs_stand_ins(tier_map, me):
+            command = DiskExcluded(id="", by=me.id, node=me.id, incarnation=me.incarnation)
+            proposals.append(Proposal(SUBJECT, key=tier_map.version, command=command))
+            return proposals
 
         # A disk that is back in service counts as a copy again once it is refilled.
         if shard_report.writes_to_disk:

@@ -9,7 +9,8 @@ drained member *hands over* its keys when the others are.
 Members report in their pings under which map they are fully synced. Nobody waits for a member whose
 disk is excluded, but for its stand-ins (`members_that_must_sync`). The first serving member
 proposes `Rebalanced`. A member also stays until it has passed on its parts of large values
-(`node/store/parts/replicator.py`).
+(`node/store/parts/replicator.py`). A drained member hands over only once its stand-ins have
+replaced its disk (`tiermap/drains.py`).
 
 Members of one machine that stop together, or are drained together, hand over in one step. Otherwise
 each would wait until the previous member's keys had been copied again
@@ -25,11 +26,14 @@ from typing import NamedTuple
 from tiercluster.cluster.protocol.routing import holders, is_newcomer
 from tiercluster.node.common.proposals import Proposal
 from tiercluster.tiermap import (
+    AdminState,
     HandedOver,
     Member,
     NodeState,
     Rebalanced,
     TierMap,
+    awaits_stand_ins,
+    disks_awaited_by_drain,
     members_that_must_sync,
 )
 
@@ -147,8 +151,17 @@ class Rebalancer:
         also_leaving = _find_members_leaving_with(me, tier_map, is_stopping)
         leaving = [me, *also_leaving]
 
-        # After the handover this node keeps nothing, so any value without a copy would be lost.
-        if me.serves and not self._others_have_entries_of(leaving, tier_map):
+        # A drained disk is erased after the handover, so other disks must have replaced it by then.
+        # A stop does not wait for a disk that has failed, because that may take any time.
+        is_giving_up_disk = any(member.disk.admin is AdminState.DRAINING for member in leaving)
+        if is_giving_up_disk and awaits_stand_ins(tier_map):
+            return []
+        if not is_stopping and any(disks_awaited_by_drain(tier_map, member) for member in leaving):
+            return []
+
+        # The others need all entries. Even if this node does not serve yet, its disk may have some.
+        may_have_entries = me.serves or is_giving_up_disk
+        if may_have_entries and not self._others_have_entries_of(leaving, tier_map):
             return []
 
         # Large values are stored as files (parts), which are copied separately.

@@ -8,9 +8,11 @@ reported as left behind.
 
 Any entry that is not moved needs such a copy. So a drain waits until all other serving members are
 fully synced, or until the map says that a forced one has given up (`control/handovers.py`). A
-draining disk is excluded, so by then the next members have taken its copies. Two members must not
-rely on each other's copies, so drains take turns: each waits for earlier drains and for leaving
-members. During its turn, this node no longer reports itself as fully synced.
+draining disk is excluded, so by then the next members have taken its copies (`tiermap/drains.py`).
+If all tiers are drained, the node's handover does that waiting (`control/rebalance.py`).
+
+Two members must not rely on each other's copies, so drains take turns: each waits for earlier
+drains and for leaving members. During its turn, this node no longer reports itself as fully synced.
 
 A failed tier may also have the only copies, and may recover. Its drain waits in the same way, but
 for at most OUTAGE_S, or a dead disk could never be replaced.
@@ -45,7 +47,13 @@ from tiercluster.node.store.entries.cold_queue import ColdQueue, ColdResult
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.parts.replicator import Replicator
-from tiercluster.tiermap import TIERS, AdminState, DrainMode, members_that_must_sync
+from tiercluster.tiermap import (
+    TIERS,
+    AdminState,
+    DrainMode,
+    disks_awaited_by_drain,
+    members_that_must_sync,
+)
 
 REPORT_AGAIN_S = 2.0
 # Delay after a handover: each drained tier makes a new map, which would slow the new owners.
@@ -315,12 +323,14 @@ class Drains(Job):
     def _needs_copies(self, drain: _Drain) -> bool:
         """Return whether the tier has entries that other members must have before it can close.
 
-        This is False while entries are still being moved, and if this node does not serve or has no
-        replicas.
+        This is False while entries are still being moved, after a handover, and without replicas.
         """
         me = self.view.me
-        if me is None or not me.serves or not self._has_replicas:
+        if me is None or not me.can_hold_entries or not self._has_replicas:
             return False
+        if me.is_backfilling:
+            # Its disk may have the entries from before a restart, which nobody has copied since.
+            return drain.tier_index == COLD
 
         has_entries_left = self.store.count(drain.tier_index) > 0
         return has_entries_left and self._has_finished_moving(drain)
@@ -360,10 +370,11 @@ class Drains(Job):
 
     def _are_others_synced(self, drain: _Drain) -> bool:
         """Return whether the other members have all their copies, so that a tier may close."""
-        if not self.sender.has_replicas:
+        view = self.view
+        is_owner = view.me is not None and view.me.serves
+        if is_owner and not self.sender.has_replicas:
             return False
 
-        view = self.view
         others = [member for member in view.map.serving if member is not view.me]
         has_any_missed_our_writes = any(view.node in member.out_of_sync for member in others)
         if has_any_missed_our_writes:
@@ -411,7 +422,14 @@ class Drains(Job):
         # Even a member whose slots are complete may be missing a persistent value that it evicted.
         if drain.tier_index == COLD and self.reconciler.rows_to_copy:
             return False
-        return not self._needs_copies(drain) or self._are_others_synced(drain)
+        if not self._needs_copies(drain):
+            return True
+
+        me = self.view.me
+        assert me is not None
+        if drain.tier_index == COLD and disks_awaited_by_drain(self.view.map, me):
+            return False
+        return self._are_others_synced(drain)
 
     def _count_result(self, drain: _Drain, *, has_other_copies: bool) -> DrainDone:
         """Count what a finished drain has moved, and what it leaves behind.

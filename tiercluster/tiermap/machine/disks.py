@@ -39,6 +39,7 @@ from .verdicts import (
 )
 
 EXCLUDED = "out of service for too long, or too often: other nodes now store its values instead"
+EXCLUDED_FOR_DRAIN = "other nodes are making new copies of its values, before it is erased"
 INCLUDED = "refilled: it has its values back, and counts as a replica again"
 
 
@@ -110,7 +111,7 @@ def with_drained_disks_excluded(tier_map: TierMap, version: int) -> TierMap:
         if not is_disk_drained or not member.disk_counts_as_copy:
             continue
         if not member.has_usable_tier:
-            continue  # A member without any usable tier gives up its keys altogether.
+            continue  # Such a member proposes its exclusion itself (`tiermap/drains.py`).
 
         if guard.refusal_of_exclusion(tier_map, member.id) is None:
             tier_map = with_member(tier_map, replace(member, disk_excluded_version=version))

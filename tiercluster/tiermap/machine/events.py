@@ -32,7 +32,7 @@ from tiercluster.tiermap.types import (
     brief,
 )
 
-from .disks import EXCLUDED, INCLUDED
+from .disks import EXCLUDED, EXCLUDED_FOR_DRAIN, INCLUDED
 from .quotas import NAMESPACE_ID, namespace_id
 from .voters import describe_voters
 
@@ -114,13 +114,19 @@ def _member_state_event(after: TierMap, command: Command, old: Member | None, ne
         evidence = getattr(command, "evidence", ())
 
     old_state = NodeState.LEFT if old is None else old.state
+
+    # A process that has kept running through an outage also joins again.
+    has_kept_running = old is not None and old.process == new.process
+    is_rejoin = has_kept_running and old_state is NodeState.UP and new.state is NodeState.UP
+    reason = "joined again, without a restart" if is_rejoin else new.reason
+
     return _create_event(
         after,
         command,
         ref=new.id,
         from_state=old_state,
         to_state=new.state,
-        reason=new.reason,
+        reason=reason,
         code=new.reason_code,
         evidence=evidence,
     )
@@ -224,7 +230,7 @@ def placement_events(before: MapState, after: TierMap, command: Command) -> Iter
 
     if isinstance(command, DiskExcluded):
         code = ReasonCode.DISK_UNPLACED
-        reason = EXCLUDED
+        reason = EXCLUDED if member.disk.admin is AdminState.IN else EXCLUDED_FOR_DRAIN
         evidence = command.evidence
     elif _has_exclusion_event(before, member):
         code = ReasonCode.DISK_PLACED

@@ -13,7 +13,7 @@ its parts onto nodes that stay.
 
 Whoever has a part pushes it, as in OpenStack Swift's replicator. So backfill, handoff and drain are
 one mechanism, and a node without parts sends nothing. A node or disk leaves only when each of its
-parts is on a node that stays (`sole_parts`). A disk that is drained alone also waits for its
+parts is on a node that stays (`sole_parts`). A drained disk also waits for its
 stand-ins.
 
 The most valuable parts go first. `second_copies.py` says what they may evict. The last copy of a
@@ -60,7 +60,7 @@ from tiercluster.node.store.background import BackgroundBudget, end_of_pause, es
 from tiercluster.node.store.second_copies import SecondCopies, stops_with_disk
 from tiercluster.operations.parts import Part, bytes_of
 from tiercluster.operations.ranking import Amount
-from tiercluster.tiermap import Member, Tier
+from tiercluster.tiermap import AdminState, Member, Tier, needs_stand_ins
 
 from .files import PartFiles
 from .part_table import HeldPart, LargeValue, PartTable, disk_bytes_of
@@ -218,22 +218,24 @@ class Replicator:
 
     @property
     def _waits_for_all_replicas(self) -> bool:
-        """Whether only this node's disk is being drained, so there is time to make all replicas."""
+        """Whether stand-ins replace this node's disk, which does not just return from a stop."""
         me = self.view.me
-        return (
-            me is not None
-            and not (me.disk_counts_as_copy or me.is_leaving)
-            and self.files.is_readable
-        )
+        if me is None or me.disk_counts_as_copy or not self.files.is_readable:
+            return False
+        return me.disk.admin is not AdminState.IN or not me.is_leaving
 
     @property
     def sole_parts(self) -> int:
         """The number of parts that might be lost if this node's disk were removed now.
 
-        That is found out only once the tier map says that the disk is leaving. Until then all files
-        count.
+        That is found out only once the tier map says that the disk is leaving, and which disks
+        replace it. Until then all files count.
         """
-        return self.pending + self.stranded_count if self._is_leaving else len(self.table)
+        me = self.view.me
+        lacks_stand_ins = me is not None and needs_stand_ins(self.view.map, me)
+        if not self._is_leaving or lacks_stand_ins:
+            return len(self.table)
+        return self.pending + self.stranded_count
 
     @property
     def pending(self) -> int:

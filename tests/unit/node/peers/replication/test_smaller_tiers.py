@@ -82,6 +82,10 @@ def test_a_drain_does_not_wait_for_entries_that_no_other_node_can_take() -> None
     cluster, _ = joined_by_small_node(4, MiB)
     cluster.set_tier("n1", Tier.COLD, admin=AdminState.DRAINING)
     cluster.run_until_stable()
+    assert not any(isinstance(report, DrainDone) for report in cluster["n1"].reports), "n3 may"
+
+    cluster.set_tier("n3", Tier.COLD, admin=AdminState.OUT)
+    cluster.run_until_stable()
     assert any(isinstance(report, DrainDone) for report in cluster["n1"].reports)
 
 
