@@ -28,6 +28,12 @@ def drain_node(cluster: ClusterUnderTest) -> None:
     order(cluster, "node drain n1")
 
 
+def drain_node_until_handover(cluster: ClusterUnderTest) -> None:
+    with cluster.admin() as admin:
+        drain_node(cluster)
+        wait_until(lambda: admin.hello().members[0].handed_over, "n1 has handed over its keys")
+
+
 def drain_disk(cluster: ClusterUnderTest) -> None:
     order(cluster, "tier drain n1/cold")
 
@@ -61,7 +67,17 @@ def replace_node(cluster: ClusterUnderTest) -> None:
 
 @pytest.mark.parametrize("seed", seeds(1, 1))
 @pytest.mark.parametrize(
-    "work", [drain_node, drain_disk, restore_node, stop_node, add_node, remove_node, replace_node]
+    "work",
+    [
+        drain_node,
+        drain_node_until_handover,
+        drain_disk,
+        restore_node,
+        stop_node,
+        add_node,
+        remove_node,
+        replace_node,
+    ],
 )
 def test_no_value_is_lost(
     tmp_path: Path, work: Callable[[ClusterUnderTest], None], seed: int
@@ -77,14 +93,15 @@ def test_no_value_is_lost(
         order(cluster, "status --wait")
 
         work(cluster)
-        time.sleep(random.uniform(0.0, LATEST_FAULT_S))  # This picks a moment, and awaits nothing.
+        if work is not drain_node_until_handover:
+            time.sleep(random.uniform(0.0, LATEST_FAULT_S))  # This only picks a moment.
         cluster.kill("n2")
 
         # The operator ends the maintenance. n2 never returns.
         if work is stop_node:
             cluster.restart("n1")
         cluster.wait_state("n2", "DOWN", at="n3")
-        if work in (drain_node, drain_disk):
+        if work in (drain_node, drain_node_until_handover, drain_disk):
             order(cluster, "node restore n1")
 
         with cluster.client(timeout=WAIT_TIMEOUT_S, on_error="miss") as client:

@@ -153,14 +153,15 @@ def test_a_forced_drain_of_the_last_serving_member_is_reported(make: Make) -> No
     expect(cluster, is_lost=True)
 
 
-@pytest.mark.parametrize("crashed", ["1", "12"])
+@pytest.mark.parametrize(("crashed", "is_lost"), [("1", False), ("12", True)])
 def test_a_loss_is_reported_although_the_new_holders_forget_that_they_lack_values(
-    make: Make, crashed: str
+    make: Make, crashed: str, is_lost: bool
 ) -> None:
+    """If n2 keeps running, it still has the change logs, and nothing is lost."""
     cluster = make(4, voters=3)
     cluster.fill()
     leave(cluster, "34", "crash")
     cluster.crash(crashed)
     cluster.wait(RESUMED_S)
     come_back(cluster, "43")
-    expect(cluster, is_lost=True)
+    expect(cluster, is_lost=is_lost)
