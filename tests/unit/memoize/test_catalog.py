@@ -25,10 +25,12 @@ from tiercluster.client import background
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.memoize.calls import cached_calls, call_loader
 from tiercluster.memoize.catalog import catalog, hits, listings, reports
+from tiercluster.memoize.catalog.entry_keys import HIT_COUNT, TIME_SAVED, catalog_keys_for
 from tiercluster.memoize.catalog.listings import matches_name
 from tiercluster.memoize.catalog.reports import FUNCTION_HEADINGS, FunctionStats, Table
 from tiercluster.node.workers import functions_page
 from tiercluster.operations import steps
+from tiercluster.operations.key_slots import slot_of
 from tiercluster.tiermap import Tier, TierRecovered, TierRecovering, TierRef
 from tiercluster.values.encodings import RAW
 from tiercluster.values.keys import CATALOG, Space
@@ -420,3 +422,22 @@ def test_a_listed_name_has_its_hash_only_if_another_would_look_the_same() -> Non
     assert shown == ["__main__.f@a.py", "shop.<lambda>", *twins]
     for name, label in zip(names, shown, strict=True):
         assert [full for full in names if matches_name(full, label)] == [name]
+
+
+def test_one_fault_loses_both_counters_of_a_function_or_neither() -> None:
+    for number in range(20):
+        keys = catalog_keys_for(b"", f"app.f{number}:")
+        assert slot_of(keys.counter(HIT_COUNT)) == slot_of(keys.counter(TIME_SAVED))
+
+
+def test_the_counters_of_the_previous_release_are_added(cache: Client) -> None:
+    function = catalog.Catalog(api_of(cache), "app.f:")
+    run = runner_of(cache)
+    run(catalog.add_hits(function.keys, {}, other_hits=2, overhead_s=0.0))
+    run(function.catalog_api.incr(function.keys.prefix + HIT_COUNT, 3, 0, None))
+    assert run(function.read_hit_counters()).hits == 5
+
+
+def test_a_long_reason_for_running_uncached_ends_with_an_ellipsis(cache: Client) -> None:
+    runner_of(cache)(catalog.Catalog(api_of(cache), "app.f:").record_uncached_call("why " * 100))
+    assert cache.functions()[0].uncached.endswith("why…")

@@ -254,7 +254,7 @@ class Catalog:
         entry = Uncached(
             namespace=self.api.space.name,
             function=self.result_prefix.removesuffix(":"),
-            why=why[:MAX_LABEL_CHARS],
+            why=why if len(why) <= MAX_LABEL_CHARS else f"{why[: MAX_LABEL_CHARS - 1]}…",
             noted_at=time.time(),
         )
         yield from _try_set(self.keys.entry(UNCACHED_REASON), serialize_entry(entry))
@@ -373,15 +373,17 @@ class Catalog:
         return imports.modules if imports else ()
 
     def read_bypass_limits(self) -> Procedure[BypassLimits]:
-        threshold_us, forbidden = yield from self._read_counts(BYPASS_THRESHOLD, BYPASS_FORBIDDEN)
+        keys = map(self.keys.entry, (BYPASS_THRESHOLD, BYPASS_FORBIDDEN))
+        threshold_us, forbidden = yield from self._read_counts(list(keys))
         return BypassLimits(threshold_s=threshold_us / 1e6, is_forbidden=forbidden > 0)
 
     def read_hit_counters(self) -> Procedure[HitCounters]:
-        hits, saved_us = yield from self._read_counts(HIT_COUNT, TIME_SAVED)
-        return HitCounters(hits, saved_s=saved_us / 1e6)
+        names = (HIT_COUNT, TIME_SAVED)
+        keys = [*map(self.keys.counter, names), *map(self.keys.entry, names)]  # as 0.3 counted
+        hits, saved_us, earlier_hits, earlier_saved_us = yield from self._read_counts(keys)
+        return HitCounters(hits + earlier_hits, saved_s=(saved_us + earlier_saved_us) / 1e6)
 
-    def _read_counts(self, *names: str) -> Procedure[list[int]]:
-        keys = [self.keys.entry(name) for name in names]
+    def _read_counts(self, keys: Sequence[bytes]) -> Procedure[list[int]]:
         counts = yield from read_entries(keys, parse_count)
         return [counts[key] for key in keys]
 
@@ -406,8 +408,8 @@ def add_hits(
     avoided_s = known_cost_s * total_hits / max(hits_with_known_cost, 1)
     saved_us = round((avoided_s - overhead_s) * 1e6)
 
-    yield _increment(keys.entry(HIT_COUNT), total_hits)
-    yield _increment(keys.entry(TIME_SAVED), saved_us)
+    yield _increment(keys.counter(HIT_COUNT), total_hits)
+    yield _increment(keys.counter(TIME_SAVED), saved_us)
 
 
 def _read_costs(keys: CatalogKeys, result_keys: Sequence[Key]) -> Procedure[dict[Key, float]]:

@@ -11,7 +11,7 @@ hexadecimal, by which nodes check rights, and a hash of the function's name:
     NAMESPACE:FUNCTION:u                             why a call has run `Uncached`
     NAMESPACE:FUNCTION:stake                         the bypass threshold, in microseconds
     NAMESPACE:FUNCTION:pinned                        1 if the cache must never be bypassed
-    NAMESPACE:FUNCTION:hits, ...:saved               counters; the second is in microseconds
+    NAMESPACE:FUNCTION:hits{HASH}, ...:saved{HASH}   counters; the second is in microseconds
     NAMESPACE:FUNCTION:owner, NAMESPACE:{NAME}COPY   see `calls/former_names.py`
 
 `calls/payoff.py` explains bypassing.
@@ -74,8 +74,12 @@ class CatalogKeys(NamedTuple):
         return f"{self.prefix}r"
 
     def entry(self, name: str) -> bytes:
-        """Return the key of an entry such as `HIT_COUNT`."""
+        """Return the key of an entry such as `HISTORY`."""
         return _SPACE.encode_key(self.prefix + name)
+
+    def counter(self, name: str) -> bytes:
+        """Return the key of a counter. All are in one slot, so that a fault loses all or none."""
+        return self.entry(f"{name}{{{_short_hash(self.prefix)}}}")
 
     def symbols(self, version: str) -> bytes:
         return self.entry(f"v{version:.16}")
