@@ -138,9 +138,11 @@ def keep(
         for name, outcome in (outcomes | left_out).items():
             function = name_of_function(name.rpartition(":")[0])
             click.echo(f"{escape_unprintable(function)}\n  {escape_unprintable(outcome)}\n")
+        if undo:
+            return
 
         names_by_command = defaultdict[str, list[str]](list)
-        for each in () if undo else wanted:
+        for each in wanted:
             names_by_command[keep_command(each.catalog.api, ["--undo"], environment)].append(
                 each.name
             )

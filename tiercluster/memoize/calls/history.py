@@ -283,9 +283,10 @@ class FunctionHistory:
         last_runs = LastRuns(self._scheme.settings.checkout, self._catalog.result_prefix, revision)
 
         # Reading the source parses files, so a rerun takes it from the history.
-        for known in history.revisions if revision.files_digest else ():
+        for known in history.revisions:
             if (
-                known.agrees_with(revision)
+                revision.files_digest is not None
+                and known.agrees_with(revision)
                 and known.files_digest == revision.files_digest
                 and dict(versions).keys() <= dict(known.versions).keys()
                 and last_runs.renew_if_same(known)

@@ -13,6 +13,7 @@ review     compares one function with its base; start here
 bases      finds the base, among `commits`, `last_runs` and the `working_copy`
 revisions  describes the revision of a call
 sources    reads the definitions behind a call, in which `literals` tells values from constants
+repeated_calls  the call without arguments that stands for the stored ones
 results    checks stored results as a hit would
 refusals   why a change cannot be kept, including what `reads` finds
 moves      the name that a function had at its base

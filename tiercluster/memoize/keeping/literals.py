@@ -162,7 +162,10 @@ class Literals:
             return False
         if is_user_code(module):
             return self._is_literal_global(globals_in(module), name)
-        return callable(value) or type(value) in PRIMITIVES  # unlike `sys.argv` or `os.environ`
+
+        # A library may have taken its data from the environment, but `math.pi` is a constant.
+        is_standard = module.__name__.partition(".")[0] in sys.stdlib_module_names
+        return callable(value) or (is_standard and type(value) in PRIMITIVES)
 
     def _is_defined_by(self, statement: ast.stmt, value: Any, namespace: _Namespace) -> bool:
         if isinstance(statement, DEFINING_NODES):
@@ -275,7 +278,9 @@ class Literals:
     def _decorators(self) -> Iterator[ast.Call]:
         for path, names in self._names_by_path.items():
             text = self._working_copy.text_at(path)
-            for statement in (node for name in names for node in text.nodes(name)) if text else ():
+            if text is None:
+                continue
+            for statement in (node for name in names for node in text.nodes(name)):
                 for node in ast.walk(statement):
                     decorators = getattr(node, "decorator_list", ())
                     yield from (each for each in decorators if isinstance(each, ast.Call))

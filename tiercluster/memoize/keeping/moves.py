@@ -84,9 +84,11 @@ def find_moves(
         for old in bases.find(checkout, dict.fromkeys(revisions, prefix))[:1]:
             if node := Side(old.revision, old.source).find_function():
                 vanished.append(_Function(prefix, node))
+    if not vanished:
+        return Moves({}, [], not_imported)
 
     present = []
-    for subject in subjects if vanished else ():
+    for subject in subjects:
         function = innermost(subject.scheme.settings.function)
         qualname = getattr(function, "__qualname__", "")
         _, text = working_copy.text_of(getattr(function, "__globals__", {}))

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import ast
-import sys
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.catalog.catalog import Catalog
@@ -25,12 +23,8 @@ from tiercluster.memoize.catalog.revisions import (
 )
 from tiercluster.memoize.catalog.versions import PYTHON
 from tiercluster.memoize.code.definitions import (
-    WHOLE_FILE,
-    hash_definitions,
-    parse_statements,
     top_level_name,
 )
-from tiercluster.memoize.code.origins import globals_in, module_name
 from tiercluster.memoize.inputs.depends_on import UncheckableInput
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.default_keys import DefaultKeys
@@ -43,17 +37,13 @@ from tiercluster.memoize.keys.dependencies import (
 from tiercluster.memoize.keys.errors import NoKey, listed
 from tiercluster.memoize.keys.revision_keys import RevisionKeys
 from tiercluster.memoize.keys.trust import Trust
-from tiercluster.memoize.reach.imports import load
-from tiercluster.memoize.reach.uses import static_attribute
-from tiercluster.memoize.reach.variables import MISSING
-from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.operations.steps import Procedure
-from tiercluster.values.classes import SCRIPT
 
 from . import diffs
 from .bases import Bases, Candidates, Old, SameCode
 from .last_runs import LAST_RUN
 from .refusals import Side, find_differing_values, find_refusals
+from .repeated_calls import find_doubts, has_selected_code, is_global_unedited, repeat_call
 from .results import MAX_CALLS, Examination, StoredResults, Tally
 from .revisions import Description, describe, path_in_checkout
 from .sources import LoadedSource, read_source
@@ -92,11 +82,11 @@ class Verdict(NamedTuple):
     subject: Subject
     old: Old
     present: Revision
-    change: Change | None
-    differences: Sequence[diffs.Difference]
     tally: Tally
-    refusals: Sequence[str]
-    assumed: Sequence[str]
+    change: Change | None = None
+    differences: Sequence[diffs.Difference] = ()
+    refusals: Sequence[str] = ()
+    assumed: Sequence[str] = ()
 
     @property
     def keepable_change(self) -> Change | None:
@@ -280,9 +270,7 @@ class Review:
             self._note(tally, present.code)
             if tally.loss.results:
                 old = Old(present, self._prefixes[0], SameCode(WorkingCopy(self._checkout)), {})
-                self._report.verdicts.append(
-                    Verdict(subject, old, present, None, (), tally, (), ())
-                )
+                self._report.verdicts.append(Verdict(subject, old, present, tally))
             if tally.examined:
                 return
 
@@ -332,32 +320,34 @@ class Review:
         """
         subject = self._subject
         before = old.revision
-        call = self._call or _repeat_call(subject.keys, before, values={})
+        call = self._call or repeat_call(subject.keys, before, values={})
         loaded = self._read_source(call, old)
 
         # An import leaves out what a program does when it runs. If the old run has assigned a
         # global whose statement is unchanged, assume that the next run will do the same.
         assumed = []
         if self._call is None:
-            digests = {
-                k: v for code in call.reachable_code for k, v in code.digests_by_label.items()
-            }
+            digests: dict[str, bytes] = {}
+            for code in call.reachable_code:
+                digests |= code.digests_by_label
             literals = digests.keys() - {value.label for value in loaded.values}
             assigned = [
                 value
                 for value in before.values
                 if value.label in literals
-                and (digests[value.label] == value.digest or _is_unedited(value.name, old, loaded))
+                and (
+                    digests[value.label] == value.digest
+                    or is_global_unedited(value.name, old, loaded)
+                )
             ]
             loaded = loaded._replace(values=(*loaded.values, *assigned))
             assumed = [value for value in assigned if digests[value.label] != value.digest]
             if assumed:
                 values = {value.label: value.digest for value in assumed}
-                call = _repeat_call(subject.keys, before, values)
+                call = repeat_call(subject.keys, before, values)
                 names = listed([value.name for value in assumed])
-                doubts[f"the program sets {names} when it runs, which an import does not show"] = (
-                    None
-                )
+                doubt = f"the program sets {names} when it runs, which an import does not show"
+                doubts[doubt] = None
 
         description = self._describe(call)
         upgrades = find_upgrades(before, self._version_reader(call, description.files))
@@ -373,14 +363,14 @@ class Review:
         new_place = diffs.Place(present.path, top_level_name(present.qualname))
         differences = diffs.compare(old.source, loaded.source, renamed={old_place: new_place})
         if self._call is None:
-            doubts |= dict.fromkeys(_find_doubts(subject.scheme, loaded, old))
+            doubts |= dict.fromkeys(find_doubts(subject.scheme, loaded, old))
 
         # Another function of this command may have imported a module that the old run did not.
         is_unedited = self._bases.at(SameCode(loaded.working_copy), {before: old.prefix})
         has_same_values = not find_differing_values(before.values, present.values)
         is_moved = old.prefix != self._prefixes[0]
         if is_unedited and has_same_values and not is_moved and present.code != before.code:
-            if present.user_modules == before.user_modules and not _has_selected_code(before):
+            if present.user_modules == before.user_modules and not has_selected_code(before):
                 raise SerializationError("its code differs in a way that no diff would show")
             present = replace(present, code=before.code)
             differences = []
@@ -392,16 +382,24 @@ class Review:
             change = None
         tally = yield from self._examine(call, present.code, before, change)
         if change is None or not tally.loss.results:
-            return Verdict(subject, old, present, None, (), tally, (), ())
+            return Verdict(subject, old, present, tally)
 
         sides = Side(before, old.source), Side(present, loaded.source)
         refusals = find_refusals(change, *sides, self._checkout, self._moved_callees)
-        if self._call is None and _has_selected_code(before):
+        if self._call is None and has_selected_code(before):
             refusals.append("its arguments select code, which only a real call can compare")
         if is_moved and not subject.follows_moves:
             refusals.append("a function with stale= cannot use results from before a move")
-        names_assumed = [value.name for value in assumed]
-        return Verdict(subject, old, present, change, differences, tally, refusals, names_assumed)
+        return Verdict(
+            subject,
+            old,
+            present,
+            tally,
+            change=change,
+            differences=differences,
+            refusals=refusals,
+            assumed=[value.name for value in assumed],
+        )
 
     def _examine(
         self, call: Call, code: Code, old: Revision, change: Change | None
@@ -458,90 +456,3 @@ class Review:
         if self._call is None:
             return partial(read_version, checker=checker)
         return version_reader_for(call, files or (), checker)
-
-
-def _is_unedited(dotted_name: str, old: Old, loaded: LoadedSource) -> bool:
-    """Return whether the statements of a global are the same in both sources."""
-    name = dotted_name.rpartition(".")[2]
-    before, after = (
-        [hash_definitions({name: each[name]}) for each in source.values() if name in each]
-        for source in (old.source, loaded.source)
-    )
-    return bool(before) and sorted(before) == sorted(after)
-
-
-def _has_selected_code(revision: Revision) -> bool:
-    """Return whether the calls have selected code in a variable, as in ``STEPS[name]``."""
-    selected = tuple(str(Symbol(SymbolKind.CODE, each)) for each in revision.code.selections)
-    return any(label.startswith(selected) for label, _ in revision.code.inputs)
-
-
-def _find_doubts(scheme: DefaultKeys, loaded: LoadedSource, old: Old) -> list[str]:
-    """Name the inputs that are hashed only for the arguments of a real call."""
-    doubts = []
-    depends_on = scheme.settings.tracking.depends_on
-    if depends_on is not None and depends_on.arguments:
-        doubts.append("its depends_on= takes arguments, so only a call can tell what has changed")
-
-    for table, is_literal in loaded.tables.items():
-        if not (is_literal and _are_constants_unedited(old, loaded)):
-            doubts.append(f"only a call can tell whether the items of {table} have changed")
-    return doubts
-
-
-def _are_constants_unedited(old: Old, loaded: LoadedSource) -> bool:
-    """Return whether all definitions other than defs and classes are the same in both sources."""
-    before, after = (
-        {
-            ast.dump(statement)
-            for definitions in source.values()
-            for name, texts in definitions.items()
-            for statement in parse_statements(texts)
-            if name != WHOLE_FILE and isinstance(statement, ast.Assign | ast.AnnAssign)
-        }
-        for source in (old.source, loaded.source)
-    )
-    return before <= after
-
-
-def _repeat_call(keys: RevisionKeys, revision: Revision, values: Mapping[str, bytes]) -> Call:
-    """Return a call with the present form of the code that a revision's calls have used.
-
-    Raises:
-        SerializationError: That code cannot be found or hashed.
-    """
-    passed_code: dict[Symbol, Any] = {}
-    item_code: dict[Symbol, Any] = {}
-    for passed in revision.passed_code:
-        definitions = item_code if passed.is_in_item else passed_code
-        definitions[Symbol.parse(passed.label)] = _find_definition(passed)
-
-    # Any writer can forge a history, so import only the modules that the code itself names.
-    tried = set[str]()
-    while True:
-        modules = frozenset(revision.argument_modules)
-        call = keys.call_without_arguments(passed_code, item_code, modules, values)
-        to_import = call.modules_to_import.intersection(revision.user_modules) - tried
-        if not to_import:
-            return call
-
-        tried |= to_import
-        for module in sorted(to_import):
-            with suppress(Exception):  # the function will get the same error when it runs
-                load(module)
-
-
-def _find_definition(passed: PassedCode) -> Any:
-    """Return the class, function or module that now has the name of one in some arguments."""
-    module = sys.modules.get(passed.module)
-    if module is None and module_name(globals_in(sys.modules[SCRIPT])) == passed.module:
-        module = sys.modules[SCRIPT]
-
-    definition = module
-    if module is not None and passed.qualname:
-        definition = static_attribute(module, passed.qualname.split("."))
-    if definition is None or definition is MISSING:
-        raise SerializationError(
-            f"its arguments have held the {passed.label}, which the imported modules do not define"
-        )
-    return definition

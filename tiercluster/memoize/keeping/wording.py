@@ -25,9 +25,10 @@ def name_of_function(prefix: str) -> str:
 
 def describe_upgrades(verdict: Verdict) -> list[str]:
     """Name each changed library, as in "library pandas (from 3.0.1 to 3.1.0)"."""
+    upgrades = verdict.change.upgrades if verdict.change else ()
     descriptions = [
         f"library {upgrade.dependency.name} (from {upgrade.old} to {upgrade.new})"
-        for upgrade in (verdict.change.upgrades if verdict.change else ())
+        for upgrade in upgrades
         if upgrade.dependency.kind is not DependencyKind.SOURCE  # which has a diff
     ]
     return list(dict.fromkeys(descriptions))  # A library may also be in a pickle.
