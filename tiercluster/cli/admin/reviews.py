@@ -16,7 +16,8 @@ from tiercluster.cli.options import not_empty
 from tiercluster.memoize.calls.cached_calls import CachedCalls
 from tiercluster.memoize.keeping.bases import Bases
 from tiercluster.memoize.keeping.moves import find_moves
-from tiercluster.memoize.keeping.review import Report, Review, Subject, Verdict
+from tiercluster.memoize.keeping.review import Report, Review, Verdict
+from tiercluster.memoize.keeping.revisions import Subject
 from tiercluster.memoize.keeping.wording import name_of_function
 from tiercluster.operations.steps import Procedure
 from tiercluster.procedures.api import Api

@@ -22,10 +22,8 @@ from tiercluster.memoize.catalog.revisions import MAX_REVISIONS, Code, History, 
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import innermost
-from tiercluster.memoize.keeping import wording
 from tiercluster.memoize.keeping.bases import Bases, SameCode
-from tiercluster.memoize.keeping.review import Review, Subject
-from tiercluster.memoize.keeping.revisions import NOTEBOOK, Description
+from tiercluster.memoize.keeping.revisions import NOTEBOOK, Description, Subject
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.dependencies import find_upgrades, version_reader_for
 from tiercluster.memoize.keys.trust import Refusal
@@ -228,6 +226,11 @@ class Announcements:
         """Return the lines that show a change that can be kept, and end with the command for it."""
         if not self._find_earlier(call).revisions:  # Only data has changed.
             return []
+
+        # Most misses after an edit are cheap, and need none of this.
+        from tiercluster.memoize.keeping import wording  # noqa: PLC0415
+        from tiercluster.memoize.keeping.review import Review  # noqa: PLC0415
+
         report = yield from Review(self._subject, bases, call=call, effort=ESTIMATE).run()
         verdict = next((each for each in report.verdicts if each.keepable_change), None)
         if verdict is None or verdict.change is None or verdict.moved_from is not None:

@@ -55,6 +55,7 @@ from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs import generators
 from tiercluster.memoize.inputs.active_watches import record_files
 from tiercluster.memoize.inputs.depends_on import Dependency, UncheckableInput
+from tiercluster.memoize.keeping.revisions import Subject
 from tiercluster.memoize.keys.argument_hashes import repeat_stream_reads
 from tiercluster.memoize.keys.call import Call, can_key_change, has_default_key
 from tiercluster.memoize.keys.default_keys import DefaultKeys
@@ -89,8 +90,6 @@ from .payoff import NOTICEABLE_CHECK_S
 from .variants import Variants
 
 if TYPE_CHECKING:
-    from tiercluster.memoize.keeping.review import Subject
-
     from .announcements import Announcements
     from .computing import Computing
     from .explanations import Explainer
@@ -1143,8 +1142,6 @@ class CachedCalls:
         return [function._as_subject() for function in (self, *self._as_previously_named(names))]
 
     def _as_subject(self) -> Subject:
-        from tiercluster.memoize.keeping.review import Subject  # noqa: PLC0415
-
         scheme = self._keys.scheme
         assert self._history is not None
         assert isinstance(scheme, DefaultKeys)

@@ -8,6 +8,7 @@ Once a process knows of a kept change, each call asks for its own key and the ke
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -279,20 +280,22 @@ class FunctionHistory:
         """Return a revision with its versions and its source, which becomes the last run."""
         checker = self._scheme.input_checker
         versions = self._trust.dependencies.read_versions(description.packages, checker)
-        revision = replace(description.to_revision(self._scheme), versions=versions)
-        last_runs = LastRuns(self._scheme.settings.checkout, self._catalog.result_prefix, revision)
+        checkout = self._scheme.settings.checkout
+        last_runs = LastRuns(checkout, self._catalog.result_prefix, description.passed_code)
 
-        # Reading the source parses files, so a rerun takes it from the history.
+        # Reading the source parses files, so a rerun takes the revision from the history.
+        present_digest = description.hash_whole_files()
         for known in history.revisions:
             if (
-                revision.files_digest is not None
-                and known.agrees_with(revision)
-                and known.files_digest == revision.files_digest
-                and dict(versions).keys() <= dict(known.versions).keys()
+                known.code == description.code
+                and present_digest is not None
+                and known.files_digest == present_digest
+                and set(versions) <= set(known.versions)
                 and last_runs.renew_if_same(known)
             ):
-                return replace(revision, source=known.source, values=known.values)
+                return replace(known, used_at=time.time())
 
+        revision = replace(description.to_revision(self._scheme), versions=versions)
         loaded, files_digest = self.source_of(description)
         if loaded is None:
             return revision

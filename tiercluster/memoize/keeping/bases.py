@@ -121,7 +121,9 @@ class Bases:
         # After a move, the runs under the old name come before those under the new one.
         latest_first = sorted(candidates, key=lambda revision: -revision.used_at)
         prefixes = dict.fromkeys(candidates[revision] for revision in latest_first)
-        runs = [run for each in prefixes for run in LastRuns(checkout, each, latest_first[0]).runs]
+        runs = []
+        for prefix in prefixes:
+            runs += LastRuns(checkout, prefix, latest_first[0].passed_code).runs
         return self.at(runs[age], candidates) if age < len(runs) else []
 
     def at(self, base: Base, candidates: Candidates) -> list[Old]:

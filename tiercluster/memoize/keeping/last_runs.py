@@ -13,14 +13,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from tiercluster.common import codec
 from tiercluster.common.files import state_directory
-from tiercluster.memoize.catalog.revisions import Revision
-from tiercluster.memoize.code.definitions import Definitions, Source
+from tiercluster.memoize.catalog.revisions import PassedCode, Revision
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.libraries import read_or_empty
+
+if TYPE_CHECKING:
+    from tiercluster.memoize.code.definitions import Definitions, Source
 
 LAST_RUN: Final = "last-run"  # the value of ``--since``
 UNUSED_S: Final = 90 * 24 * 3600.0  # after which a file is removed
@@ -55,8 +57,8 @@ class LastRuns:
             after an edit still means that one.
     """
 
-    def __init__(self, checkout: str, prefix: str, revision: Revision) -> None:
-        kind = [each.label for each in revision.passed_code]
+    def __init__(self, checkout: str, prefix: str, passed_code: Sequence[PassedCode]) -> None:
+        kind = [each.label for each in passed_code]
         name = digest_of([identify_checkout(checkout), prefix, kind]).hex()
         self._path = state_directory() / "last-runs" / name
 

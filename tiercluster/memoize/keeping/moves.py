@@ -21,7 +21,7 @@ from tiercluster.operations.steps import Procedure
 
 from .bases import Bases
 from .refusals import Side, describe_body, find_function
-from .review import Subject
+from .revisions import Subject
 from .working_copy import WorkingCopy
 
 

@@ -27,7 +27,6 @@ from tiercluster.memoize.code.definitions import (
 )
 from tiercluster.memoize.inputs.depends_on import UncheckableInput
 from tiercluster.memoize.keys.call import Call
-from tiercluster.memoize.keys.default_keys import DefaultKeys
 from tiercluster.memoize.keys.dependencies import (
     find_upgrades,
     read_version,
@@ -35,8 +34,6 @@ from tiercluster.memoize.keys.dependencies import (
     version_reader_for,
 )
 from tiercluster.memoize.keys.errors import NoKey, listed
-from tiercluster.memoize.keys.revision_keys import RevisionKeys
-from tiercluster.memoize.keys.trust import Trust
 from tiercluster.operations.steps import Procedure
 
 from . import diffs
@@ -45,7 +42,7 @@ from .last_runs import LAST_RUN
 from .refusals import Side, find_differing_values, find_refusals
 from .repeated_calls import find_doubts, has_selected_code, is_global_unedited, repeat_call
 from .results import MAX_CALLS, Examination, StoredResults, Tally
-from .revisions import Description, describe, path_in_checkout
+from .revisions import Description, Subject, describe, path_in_checkout
 from .sources import LoadedSource, read_source
 from .working_copy import WorkingCopy
 
@@ -53,20 +50,6 @@ _NO_RECORD = (
     "its results are from code that is not on record, as after an upgrade of tiercluster. Call it "
     "once with the code and the libraries that have stored them"
 )
-
-
-class Subject(NamedTuple):
-    """The parts of a cached function that a review needs.
-
-    Attributes:
-        follows_moves: Whether it can use results that are stored under another name.
-    """
-
-    catalog: Catalog
-    scheme: DefaultKeys
-    keys: RevisionKeys
-    trust: Trust
-    follows_moves: bool
 
 
 class Verdict(NamedTuple):

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from types import ModuleType
 from typing import Any, Final, NamedTuple
 
-from tiercluster.memoize.catalog.catalog import shorten_digests
+from tiercluster.memoize.catalog.catalog import Catalog, shorten_digests
 from tiercluster.memoize.catalog.reports import escape_unprintable
 from tiercluster.memoize.catalog.revisions import Code, PassedCode, Revision, Uses
 from tiercluster.memoize.code.digests import digest_of
@@ -17,6 +17,8 @@ from tiercluster.memoize.code.libraries import is_library, read_or_empty
 from tiercluster.memoize.code.origins import file_of, globals_in, innermost, module_name
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.default_keys import DefaultKeys
+from tiercluster.memoize.keys.revision_keys import RevisionKeys
+from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.reach.imports import split_at_loaded_module
 from tiercluster.memoize.reach.reach import Reach
 from tiercluster.memoize.symbols import Symbol, SymbolKind
@@ -24,6 +26,20 @@ from tiercluster.platforms.paths import slashed
 from tiercluster.values.classes import module_of
 
 NOTEBOOK: Final = "<notebook>"  # takes the place of a path
+
+
+class Subject(NamedTuple):
+    """The parts of a cached function that a review needs.
+
+    Attributes:
+        follows_moves: Whether it can use results that are stored under another name.
+    """
+
+    catalog: Catalog
+    scheme: DefaultKeys
+    keys: RevisionKeys
+    trust: Trust
+    follows_moves: bool
 
 
 class Description(NamedTuple):
