@@ -38,7 +38,6 @@ WALL_CLOCK = {
     "cli/lab/demo/show.py",
     "cli/admin/doctor.py",
     "cli/admin/proposals.py",
-    "cli/admin/user_code.py",
     "cli/run/machine.py",
     "contrib/fsspec.py",
     "client/archives/container.py",
@@ -49,7 +48,11 @@ WALL_CLOCK = {
     "memoize/catalog/catalog.py",
     "memoize/catalog/kept.py",  # when a change was declared harmless
     "memoize/catalog/pruning.py",
-    "memoize/keys/revision_keys.py",
+    "memoize/calls/history.py",  # when a revision was used, like the next two
+    "memoize/keeping/revisions.py",
+    "memoize/keeping/moves.py",
+    "memoize/keeping/last_runs.py",  # whether a file has long been unused
+    "client/copy_cleanup.py",  # likewise
     "platforms/clocks.py",
     "memoize/inputs/file_changes.py",
     "memoize/inputs/file_hashes.py",  # whether a file may have unsaved pages
