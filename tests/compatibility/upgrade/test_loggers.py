@@ -16,6 +16,9 @@ _NAME = r"(tiercluster(?:\.\w+)*)"
 _IN_PROSE_OR_EXAMPLES = re.compile(rf'logger\s+`{_NAME}`|`{_NAME}`\s+logger|getLogger\("{_NAME}"\)')
 _IN_CODE = re.compile(rf'get_?[lL]ogger\("{_NAME}"\)')
 
+# Release 0.3.0 gave this name to ``tiercluster.calls`` by accident. The changelog has the step.
+GIVEN_UP = {"tiercluster.procedures"}
+
 
 def documented_in(manual: str) -> set[str]:
     return {"".join(groups) for groups in _IN_PROSE_OR_EXAMPLES.findall(manual)}
@@ -48,5 +51,6 @@ def test_each_documented_logger_is_used(read_manual: Callable[[], str]) -> None:
     used = {name for source in sources for name in _IN_CODE.findall(source)}
 
     documented = documented_in(read_manual())
-    assert {"tiercluster", "tiercluster.calls"} <= documented, "the search has missed a logger"
-    assert documented <= used
+    assert {"tiercluster"} < documented, "the search has missed a logger"
+    assert documented <= used | GIVEN_UP
+    assert "tiercluster.calls" in used

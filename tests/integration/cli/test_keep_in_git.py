@@ -286,3 +286,43 @@ def test_the_cache_holds_no_source(shop: Shop, tmp_path: Path) -> None:
     stored = [path.read_bytes() for path in (tmp_path / "cache").rglob("*") if path.is_file()]
     assert any(b"app.py" in data for data in stored)
     assert not any(b"secret remark" in data or b"logging.info" in data for data in stored)
+
+
+@pytest.mark.slow
+def test_a_trial_call_with_a_new_prompt_does_not_open_the_gate(shop: Shop) -> None:
+    shop.edit("prompt.txt", "Answer", "Reply")
+    shop.commit("Reword the prompt")
+    shop.value("app.ask(1)")
+    code, text = outdated(shop, "--since=HEAD~")
+    assert (code, "That sets aside 2 results" in text) == (1, True)
+
+
+@pytest.mark.slow
+def test_functions_with_different_bases_get_one_command(shop: Shop) -> None:
+    shop.edit("app.py", "report(xs)", "report(xs: list)")
+    shop.commit("Add a type hint")
+    shop.edit("app.py", "begin", "starting")
+
+    preview = outdated(shop)[1]
+    assert (preview.count("Changes since"), preview.count("tiercluster keep")) == (2, 1)
+    shop.paste(preview)
+    assert shop.computed(*JOB) == []
+
+
+@pytest.mark.slow
+def test_calls_with_and_without_an_import_are_kept_once_they_have_hit(shop: Shop) -> None:
+    (shop.path / "extra.py").write_text("N = 1")
+    shop.edit(
+        "app.py", "    return x * 2", "    if x == 2:\n        import extra\n    return x * 2"
+    )
+    job = ("-c", "import app; app.ask(1); app.ask(2)")
+    shop.computed(*job)
+
+    # The commit is not what has run, but a hit shows that it has the same code.
+    shop.edit("app.py", "def ask(x,", "def ask(x: int,")
+    shop.commit("Import more")
+    assert shop.computed(*job) == []
+
+    shop.edit("app.py", "begin", "starting")
+    shop.paste(outdated(shop)[1])
+    assert shop.computed(*job) == []

@@ -513,6 +513,18 @@ def test_an_archive_brings_back_neither_an_undone_change_nor_what_was_built_on_i
     assert [app.caller(0), app.f(0), *app.many([0])] == [(0, 2), (0, 2), (0, 1)]
 
 
+def test_an_undo_travels_in_an_archive(kept_app: Any, cache: Client, tmp_path: Path) -> None:
+    export_archive(cache, tmp_path / "before")
+    undo(kept_app.f, kept_app.accepted[0])
+    export_archive(cache, tmp_path / "after")
+
+    with local(tmp_path / "other") as other:
+        for name in ("after", "before"):
+            import_archive(other, tmp_path / name, into="")
+        kept_changes = [name for stats in other.functions() for name in stats.kept_across]
+    assert kept_changes == [kept_app.accepted[1].name]
+
+
 # --- what is outdated -----------------------------------------------------------------------------
 
 

@@ -108,6 +108,11 @@ REFUSED = {
         "def a(): return 1\ndef b(): return 2\ng = [a, b][1]\ndef f(x): return g(), a(), b()",
         "app.g has another value",
     ),
+    "a definition that is chosen at run time": (
+        "if len('a'):\n def g(): return 1\nelse:\n def g(): return 2\ndef f(x): return g()",
+        "if len(''):\n def g(): return 1\nelse:\n def g(): return 2\ndef f(x): return g() + 0",
+        "the choice among the definitions of g",
+    ),
     "renamed and reordered": (
         "def f(w, h): return w * 10 + h",
         "def f(height, width): return height + width * 10",
@@ -201,6 +206,45 @@ def test_a_method_is_kept_only_if_its_objects_stay_the_same(
     labeller().label()
     assert bool(keep(labeller(**edit).label)) == is_kept
     assert bool(labeller(**edit).label.explain()) == is_kept
+
+
+def test_a_method_is_not_kept_if_its_object_holds_an_edited_setting(project: Project) -> None:
+    def labeller(model: str) -> Any:
+        blanks = {"tries": 1, "message": "", "assignment": "self.model = config.MODEL"}
+        files = {"config.py": f"MODEL = {model!r}"}
+        code = f"import config\n{LABELLER}"
+        return start_process(project, PROGRAM, files, code=code, **blanks).Labeller()
+
+    labeller("small").label()
+    assert not keep(labeller("large").label)
+
+
+def test_results_of_a_class_with_a_new_field_are_not_promised(project: Project) -> None:
+    program = "@dataclass\nclass Order:\n size: int\ndef f(x): return Order(x).size"
+    load(project, program).f(1)
+    (verdict,) = outdated(load(project, program.replace("int", "int\n note: str = ''")).f)
+    assert "no object of the class Order" in verdict.conditions[0]
+
+
+def test_a_value_may_be_imported_by_a_further_module(project: Project) -> None:
+    def load_split(code: str) -> Any:
+        files = {
+            "shared.py": "import re\nWORD = re.compile('a')",
+            "other.py": "from shared import WORD\ndef g(): return bool(WORD)",
+        }
+        code = f"from shared import WORD\n{code}\n@cache.cached\ndef f(): return bool(WORD), g()"
+        return start_process(project, PROGRAM, files, code=code).f
+
+    load_split("def g(): return bool(WORD)")()
+    assert len(keep(load_split("from other import g"))) == 1
+
+
+def test_a_global_that_a_script_sets_cannot_be_judged_after_an_edit(project: Project) -> None:
+    program = "RATE = 2\ndef f(x): return x * RATE\nif __name__ == '__main__':\n RATE = 2"
+    load(project, program).f(1)
+    assert not review(load(project, program).f).doubts
+    (doubt,) = review(load(project, program + " + 5").f).doubts
+    assert "sets RATE when it runs" in doubt
 
 
 def test_a_call_that_passes_a_removed_option_is_not_promised(project: Project) -> None:
@@ -325,6 +369,13 @@ def test_the_brake_is_released_by_keeping_the_change(edited: Any) -> None:
         edited.f(0)
     keep(edited.f)
     assert edited.f(0) == 1
+
+
+def test_the_brake_stops_a_function_that_was_renamed(edited: Any, project: Project) -> None:
+    app = start_process(project, COUNTED.replace("def f(", "def g("), revision=1)
+    with pytest.raises(NotCached):
+        app.g(0)
+    assert (app.g(99), app.RUNS) == (1, [99])
 
 
 def test_the_brake_ignores_a_cheap_change(edited: Any, monkeypatch: Patch) -> None:

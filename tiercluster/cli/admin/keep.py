@@ -135,8 +135,11 @@ def keep(
                 else {"kept": list(outcomes), "left_out": left_out}
             )
             return
-        for name, outcome in (outcomes | left_out).items():
-            function = name_of_function(name.rpartition(":")[0])
+        reports = [
+            (name_of_function(name.rpartition(":")[0]), outcome)
+            for name, outcome in (outcomes | left_out).items()
+        ]
+        for function, outcome in dict.fromkeys(reports):
             click.echo(f"{escape_unprintable(function)}\n  {escape_unprintable(outcome)}\n")
         if undo:
             return
@@ -208,10 +211,12 @@ def _keep_all(wanted: Sequence[_Named], reviews: Reviews) -> dict[str, str]:
         # The present code now has results, so a commit with it is a base, even before it has run.
         each.run(kept.add_revision(each.catalog, verdict.present))
         tally = verdict.tally
-        if verdict.assumed:
-            outcomes[each.name] = f"Kept for runs that set {listed(verdict.assumed)} as before."
-        elif tally.saved < tally.loss.results:
-            outcomes[each.name] = f"Kept {tally.saved:,} of {tally.loss.results:,} results."
+        outcome = "Kept"
+        if tally.saved < tally.loss.results:
+            outcome += f" {tally.saved:,} of {tally.loss.results:,} results"
+        if verdict.conditions:
+            outcome += f", provided that {', and that '.join(verdict.conditions)}"
+        outcomes[each.name] = f"{outcome}."
     return outcomes
 
 

@@ -14,7 +14,7 @@ from tiercluster.cli.exit_codes import Code
 from tiercluster.cli.invocation import CLUSTER_META, invocation_of
 from tiercluster.cli.options import Seconds, json_flag, reach_cache
 from tiercluster.cli.rendering import print_json
-from tiercluster.memoize.catalog.losses import Loss, describe_loss
+from tiercluster.memoize.catalog.losses import add_losses, describe_loss
 from tiercluster.memoize.catalog.reports import escape_unprintable
 from tiercluster.memoize.keeping import wording
 from tiercluster.memoize.keeping.review import Verdict
@@ -66,20 +66,30 @@ def outdated(
             return None
         names = dict.fromkeys(str(verdict.name) for verdict in accepted)
         flags = [f"--from={module}" for module in modules]
-        if accepted[0].old.base.since is not None:
-            flags.append(f"--since={accepted[0].old.base.since}")
+        bases = {verdict.old.base.since for verdict in accepted} - {None}
+        if len(bases) == 1:  # Otherwise the command finds the base of each function again.
+            flags.append(f"--since={bases.pop()}")
         return shlex.join(["tiercluster", "keep", *names, *flags, *cache_flags])
 
-    # A command accepts exactly what stands above it, so what cannot be kept is shown apart.
-    sections = defaultdict[object, list[Verdict]](list)
+    # A command accepts exactly what stands above it, so what cannot be kept is shown apart. After a
+    # merge, a function has a base on each side, and the user may accept only one.
+    sections = defaultdict[int | None, list[Verdict]](list)
+    bases_by_function = defaultdict[str, list[str | None]](list)
     for verdict in sorted(verdicts, key=lambda each: each.keepable_change is not None):
-        sections[verdict.keepable_change is not None, verdict.old.base.since].append(verdict)
+        if verdict.keepable_change is None:
+            sections[None].append(verdict)
+            continue
+        bases = bases_by_function[verdict.subject.catalog.result_prefix]
+        if verdict.old.base.since not in bases:
+            bases.append(verdict.old.base.since)
+        sections[bases.index(verdict.old.base.since)].append(verdict)
 
     elsewhere = reviews.elsewhere
     hints = []
     for since_other, base in {each.old.base.since: each.old.base for each in elsewhere}.items():
-        losses = [each.tally.loss for each in elsewhere if each.old.base.since == since_other]
-        total = Loss(sum(each.results for each in losses), sum(each.cost_s for each in losses))
+        total = add_losses(
+            each.tally.loss for each in elsewhere if each.old.base.since == since_other
+        )
         words = ["tiercluster", "outdated", *modules, f"--since={base.since}", *cache_flags]
         hints.append(
             f"This code does not use {describe_loss(total)}, from {base.title}. To see that "

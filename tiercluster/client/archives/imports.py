@@ -525,11 +525,10 @@ class Importer:
         for note in notes:
             key = entry_keys.note_key(api.space.name, note.name)
             links_key = entry_keys.sibling_entry(key, entry_keys.KEPT_LINKS)
+            kept_key = entry_keys.sibling_entry(key, entry_keys.KEPT_CHANGES)
             if key == links_key:
-                imported_links = replace(revisions.parse(KeptLinks, note.value), undone=())
-                add_links = partial(KeptLinks.merged_with, other=imported_links)
-                yield from revisions.update(KeptLinks, key, add_links)
-            elif key == entry_keys.sibling_entry(key, entry_keys.KEPT_CHANGES):
+                yield from kept.add_links(kept_key, key, revisions.parse(KeptLinks, note.value))
+            elif key == kept_key:
                 changes = revisions.parse(KeptList, note.value).changes
                 undone = yield from kept.add_unless_undone(key, links_key, changes)
                 for link in undone:

@@ -17,12 +17,14 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.recent import Recent
 from tiercluster.errors import NotCached, TierclusterError
 from tiercluster.memoize import switches
+from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.catalog.losses import NO_LOSS, Effort, Loss, describe_loss, estimate_loss
-from tiercluster.memoize.catalog.revisions import MAX_REVISIONS, Code, History, Revision
+from tiercluster.memoize.catalog.revisions import MAX_REVISIONS, Code, History, Revision, read_all
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.keeping.bases import Bases, SameCode
+from tiercluster.memoize.keeping.last_runs import LAST_RUN
 from tiercluster.memoize.keeping.revisions import NOTEBOOK, Description, Subject
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.dependencies import find_upgrades, version_reader_for
@@ -135,6 +137,8 @@ class Announcements:
             is_affected = found is not None and key.arguments in found.calls
             if found is None or (is_affected and monotonic() > found.found_at + RECHECK_S):
                 found = yield from self._estimate(call, self._find_earlier(call).revisions)
+                if not found.calls:
+                    found = yield from self._estimate_before_move()
                 if found.loss.cost_s < COSTLY_CHANGE_S:
                     found.calls.clear()
                 self._set_aside.put(code, found)
@@ -206,6 +210,26 @@ class Announcements:
             earlier -= present
         loss, calls = yield from estimate_loss(self._subject.catalog, earlier, present, ESTIMATE)
         return _SetAside(loss, calls, monotonic())
+
+    def _estimate_before_move(self) -> Procedure[_SetAside]:
+        """Estimate the results that the function has had under another name in this checkout.
+
+        This lists all functions in the cache, which only the brake is worth.
+        """
+        from tiercluster.memoize.keeping.moves import find_moves  # noqa: PLC0415
+
+        catalog = self._subject.catalog
+        known = [catalog.result_prefix, *self._history.moved_from]
+        moves = yield from find_moves([self._subject], Bases(LAST_RUN), imported=known)
+        for prefix in moves.former_prefixes.get(catalog.result_prefix, ()):
+            old_catalog = Catalog(catalog.api, prefix)
+            entries = yield from read_all(old_catalog.keys)
+            earlier = {each.code.version for each in entries.history.entry.revisions}
+            earlier |= {change.old.version for change in entries.kept.changes}
+            loss, calls = yield from estimate_loss(old_catalog, earlier, (), ESTIMATE)
+            if calls:
+                return _SetAside(loss, calls, monotonic())
+        return _SetAside(NO_LOSS, set(), monotonic())
 
     def _advise(self, call: Call) -> Procedure[list[str]]:
         """Return a sentence about what to do, followed by the lines of the change, if known."""

@@ -1119,9 +1119,10 @@ class CachedCalls:
         is_announced = False
         if self._history is not None:  # A function with ``key=`` has none.
             self._history.note_miss(missed[0])
-        if self._history is not None and (self._history.entry.revisions or refusals):
             if switches.is_guarded():
-                yield from self._announcements.guard(missed, refusals)
+                with suppress(Unavailable, DeadlineExceeded):  # An outage stops no program.
+                    yield from self._announcements.guard(missed, refusals)
+        if self._history is not None and self._history.entry.revisions:
             is_upgrade = any(refusal.is_upgrade for refusal in refusals)
             is_announced = yield from self._announcements.warn(missed[0], at_any_cost=is_upgrade)
 

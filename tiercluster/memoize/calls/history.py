@@ -176,11 +176,11 @@ class FunctionHistory:
         return list(calls_by_key.values())
 
     def modules_of_kept_code(self) -> list[str]:
-        """Name the user's modules that had been imported when the kept results were computed."""
+        """Name the user's modules that were imported on either side of a kept change."""
         modules_by_code = {each.code: each.user_modules for each in self.entry.revisions}
         modules_by_code |= self._modules_in_first_history or {}
-        changes = self.kept.changes
-        return [module for change in changes for module in modules_by_code.get(change.old, ())]
+        codes = [code for change in self.kept.changes for code in (change.old, change.new)]
+        return [module for code in codes for module in modules_by_code.get(code, ())]
 
     # --- recording --------------------------------------------------------------------------------
 

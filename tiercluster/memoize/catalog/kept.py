@@ -191,7 +191,7 @@ def keep(catalog: Catalog, change: Change, moved_from: str | None = None) -> Pro
         Unavailable: An outage may hide the changes that were kept earlier.
     """
 
-    def add_links(links: KeptLinks) -> KeptLinks:
+    def update_links(links: KeptLinks) -> KeptLinks:
         moves = () if moved_from is None else (Link(change.id, moved_from),)
         undone = tuple(link for link in links.undone if link.change_id != change.id)
         return replace(links, undone=undone).merged_with(KeptLinks(moves=moves))
@@ -210,7 +210,7 @@ def keep(catalog: Catalog, change: Change, moved_from: str | None = None) -> Pro
         successor = KeptLinks(successors=(Link(change.id, catalog.result_prefix),))
         old_key = Catalog(catalog.api, moved_from).keys.entry(KEPT_LINKS)
         yield from update(KeptLinks, old_key, partial(KeptLinks.merged_with, other=successor))
-    yield from update(KeptLinks, catalog.keys.entry(KEPT_LINKS), add_links)
+    yield from update(KeptLinks, catalog.keys.entry(KEPT_LINKS), update_links)
     yield from update(KeptList, catalog.keys.entry(KEPT_CHANGES), add_change)
 
 
@@ -230,6 +230,17 @@ def add_unless_undone(
     added = tuple(change for change in changes if change.id not in undone)
     yield from update(KeptList, kept_key, partial(KeptList.with_changes, added=added))
     return [undone[change.id] for change in changes if change.id in undone]
+
+
+def add_links(kept_key: bytes, links_key: bytes, links: KeptLinks) -> Procedure[None]:
+    """Add the links from an archive. A change that is kept here does not count as undone."""
+    read = GetOp((kept_key,))
+    yield read
+    kept_ids = {change.id for change in parse(KeptList, read.datas[0]).changes}
+
+    undone = tuple(link for link in links.undone if link.change_id not in kept_ids)
+    add = partial(KeptLinks.merged_with, other=replace(links, undone=undone))
+    yield from update(KeptLinks, links_key, add)
 
 
 def link_caller(callee: Catalog, link: Link) -> Procedure[None]:

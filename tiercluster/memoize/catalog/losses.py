@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from tiercluster.operations.steps import Procedure
@@ -31,6 +31,13 @@ class Effort(NamedTuple):
 
     max_keys: int
     sample_size: int
+
+
+def add_losses(losses: Iterable[Loss]) -> Loss:
+    total = NO_LOSS
+    for loss in losses:
+        total = Loss(total.results + loss.results, total.cost_s + loss.cost_s)
+    return total
 
 
 def describe_loss(loss: Loss) -> str:

@@ -68,6 +68,13 @@ class _Statement(NamedTuple):
         return b"\n".join(lines).decode()
 
 
+class Namesakes(NamedTuple):
+    """How many functions in a text have some name, and which of them is loaded."""
+
+    total: int
+    position: int
+
+
 class SourceText:
     """The text of a file, or the cells that a notebook has run. It is parsed when first needed."""
 
@@ -100,19 +107,33 @@ class SourceText:
                 definitions[name] = [each.text for each in self._statements.get(name, ())]
         return definitions
 
-    def compiles_to(self, code: CodeType) -> bool:
-        """Return whether a function's definition here is the one that the process has loaded."""
-        codes = []
-        for statement in self._statements.get(top_level_name(code.co_qualname), ()):
-            codes += statement.cell.codes
-            if self._is_notebook:  # IPython compiles each statement by itself
-                codes += _compile(ast.Module([statement.node], []))
+    def locate(self, code: CodeType) -> Namesakes | None:
+        """Find a loaded function's code here. Return None if the text does not compile to it."""
+        statements = self._statements.get(top_level_name(code.co_qualname), ())
+        compilations = [statement.cell.codes for statement in statements[:1]]
+        if self._is_notebook:  # IPython compiles each statement by itself
+            alone = [_compile(ast.Module([each.node], [])) for each in statements]
+            compilations.append([each for codes in alone for each in codes])
 
         # Code objects differ if their lines have moved, but the digests do not.
-        namesakes = [each for each in codes if each.co_qualname == code.co_qualname]
-        return code in namesakes or any(
-            analyze(each).digest == analyze(code).digest for each in namesakes
-        )
+        for codes in compilations:
+            namesakes = [each for each in codes if each.co_qualname == code.co_qualname]
+            if code in namesakes:
+                return Namesakes(len(namesakes), namesakes.index(code))
+            for position, namesake in enumerate(namesakes):
+                if analyze(namesake).digest == analyze(code).digest:
+                    return Namesakes(len(namesakes), position)
+        return None
+
+    def is_bound_under_main(self, name: str) -> bool:
+        """Return whether a statement under ``if __name__ == "__main__":`` binds a name."""
+        for statement in self._statements.get(name, ()):
+            for node in statement.cell.tree.body:
+                match node:
+                    case ast.If(test=ast.Compare(left=ast.Name(id="__name__"))):
+                        if statement.node in _top_level_statements(node.body):
+                            return True
+        return False
 
 
 @lru_cache(MAX_PARSED_FILES)

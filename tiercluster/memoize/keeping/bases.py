@@ -144,12 +144,11 @@ class Bases:
         """Say why a function has results, but none at a base."""
         if self.since == LAST_RUN or not self.uses_commits(checkout, candidates):
             return "this checkout has not run the code that its results are from"
-        if self.since is not None:
-            return (
-                f"none of its results are from {self.repository(checkout).find(self.since).title}"
-            )
 
-        reason = "none of its results are from a commit in this checkout's history"
+        origin = "a commit in this checkout's history"
+        if self.since is not None:
+            origin = self.repository(checkout).find(self.since).title
+        reason = f"none of its results are from {origin}"
         if self.repository(checkout).is_shallow:
             reason += f". This clone is shallow, so {FETCH_HISTORY}"
         return reason

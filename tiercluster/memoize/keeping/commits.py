@@ -16,7 +16,7 @@ from tiercluster.errors import UnknownRef
 from tiercluster.memoize.code.definitions import Definitions, SourceText, source_text_of
 from tiercluster.memoize.code.libraries import read_or_empty
 from tiercluster.memoize.code.origins import is_installed
-from tiercluster.platforms.paths import slashed
+from tiercluster.platforms.paths import os_path, slashed
 
 MAX_COMMITS: Final = 1000  # that are searched for results; ``--since`` can name an older one
 FETCH_HISTORY: Final = "run `git fetch --unshallow`, or set `fetch-depth: 0` in GitHub Actions"
@@ -53,12 +53,12 @@ class Repository:
 
     def read(self, commit: Commit, path: str) -> SourceText | None:
         """Return a file in a commit. A file that git does not track is the same in all commits."""
-        file = os.path.realpath(os.path.join(self._checkout, path))
+        file = os_path.realpath(os_path.join(self._checkout, path))
         if not Path(file).is_relative_to(self._root):
             return _read_untracked(file)
 
         # Ask for the file in all commits at once, since a search may need many of them.
-        name = slashed(os.path.relpath(file, self._root))
+        name = slashed(os_path.relpath(file, self._root))
         blobs = self._blobs_by_path.setdefault(name, {})
         if commit.id not in blobs:
             ids = [each.id for each in (commit, *self.history)]
@@ -74,9 +74,14 @@ class Repository:
             self._texts_by_blob[blob] = source_text_of(self._git("cat-file", "blob", blob))
         return self._texts_by_blob[blob]
 
+    def list_changed_files(self, commit: Commit) -> set[str]:
+        """Return the real paths of the files that differ between a commit and the working copy."""
+        names = self._git("diff", "--name-only", "--no-renames", "--no-relative", "-z", commit.id)
+        return {os_path.join(self._root, name) for name in os.fsdecode(names).split("\0") if name}
+
     @cached_property
     def _root(self) -> str:
-        return os.path.realpath(os.fsdecode(self._git("rev-parse", "--show-toplevel").rstrip()))
+        return os_path.realpath(os.fsdecode(self._git("rev-parse", "--show-toplevel").rstrip()))
 
     def _list_commits(self, *arguments: str) -> list[Commit]:
         output = self._git("rev-list", "--format=%H %P%x00%s", *arguments, "--")
@@ -114,6 +119,10 @@ class Commit:
     def select(self, path: str, names: Sequence[str]) -> Definitions | None:
         text = self._repository.read(self, path)
         return None if text is None else text.select(names)
+
+    @cached_property
+    def changed_files(self) -> set[str]:
+        return self._repository.list_changed_files(self)
 
 
 def is_in_git(checkout: str) -> bool:

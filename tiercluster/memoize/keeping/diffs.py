@@ -41,7 +41,9 @@ class Difference(NamedTuple):
             return f"{self.new} (newly used)"
         if self.new is None:
             return f"{self.old} (no longer used)"
-        return str(self.new) if self.old == self.new else f"{self.new} (was {self.old})"
+        if self.old == self.new:
+            return str(self.new)
+        return f"{self.new} (was {self.old}{'' if self.lines else ', and is otherwise the same'})"
 
 
 def compare(old: Source, new: Source, renamed: dict[Place, Place]) -> list[Difference]:

@@ -20,6 +20,7 @@ from tiercluster.common.files import state_directory
 from tiercluster.memoize.catalog.revisions import PassedCode, Revision
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.libraries import read_or_empty
+from tiercluster.platforms.paths import os_path
 
 if TYPE_CHECKING:
     from tiercluster.memoize.code.definitions import Definitions, Source
@@ -115,7 +116,7 @@ class LastRuns:
 
 
 def identify_checkout(checkout: str) -> bytes:
-    return os.fsencode(os.path.realpath(checkout))
+    return os.fsencode(os_path.realpath(checkout))
 
 
 def _hash_source(revision: Revision) -> bytes:

@@ -59,12 +59,14 @@ class Literals:
 
     Attributes:
         tables: The variables that arguments index, by name, each with whether it is a literal.
+        set_under_main: The globals that a script assigns when it runs, and an import does not.
     """
 
     def __init__(
         self, working_copy: WorkingCopy, names_by_path: defaultdict[str, set[str]]
     ) -> None:
         self.tables: dict[str, bool] = {}
+        self.set_under_main: list[str] = []
         self._working_copy = working_copy
         self._names_by_path = names_by_path
         self._verdicts: dict[tuple[int, str], bool] = {}
@@ -128,6 +130,8 @@ class Literals:
     def _check_global(self, namespace: _Namespace, name: str) -> bool:
         value = namespace.get(name, MISSING)
         path, text = self._working_copy.text_of(namespace)
+        if text.is_bound_under_main(name):
+            self.set_under_main.append(name)
         if value is MISSING:
             return False
 

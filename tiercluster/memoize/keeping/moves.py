@@ -100,9 +100,10 @@ def find_moves(
     former_prefixes: dict[str, list[str]] = {}
     criteria: list[tuple[Callable[[FunctionNode], object], list[_Function]]] = [
         (lambda node: (node.name, describe_body(node, {})), present),
-        (lambda node: describe_body(node, {}), present),
+        (lambda node: describe_body(node, {}), without_results),
         (lambda node: node.name, present),
         (lambda node: len(node.args.args), without_results),
+        (lambda node: describe_body(node, {}), present),  # It has been run since.
     ]
     for identify, candidates in criteria:
         for old_function in list(vanished):

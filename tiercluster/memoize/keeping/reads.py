@@ -24,6 +24,7 @@ from tiercluster.memoize.code.definitions import (
     last_name,
     parse_statements,
 )
+from tiercluster.platforms.paths import os_path
 
 FILE: Final = "a file"
 VARIABLE: Final = "an environment variable"
@@ -167,7 +168,7 @@ class _LocateFile(ast.NodeTransformer):
     """Replaces ``__file__`` by its folder, as code that moves elsewhere reads other files."""
 
     def __init__(self, path: str) -> None:
-        self._folder = f"{os.path.dirname(path) or '.'}/"
+        self._folder = f"{os_path.dirname(path) or '.'}/"
 
     def visit_Name(self, node: ast.Name) -> ast.expr:
         return ast.Constant(self._folder) if node.id == "__file__" else node
@@ -187,11 +188,11 @@ def find_new_reads(old_source: Source, new_source: Source, checkout: str) -> lis
     new = _Reads(new_source)
 
     # Any library may be given a name, so look at the new strings that name something here, too.
-    folders = {checkout, "", *(os.path.join(checkout, os.path.dirname(p)) for p in new_source)}
+    folders = {checkout, "", *(os_path.join(checkout, os_path.dirname(p)) for p in new_source)}
     for text in new.strings - old.strings:
-        paths = [os.path.join(folder, text) for folder in folders]
+        paths = [os_path.join(folder, text) for folder in folders]
         is_named_like_a_folder = "/" in text and text.strip("./") != ""
-        if any(map(os.path.exists if is_named_like_a_folder else os.path.isfile, paths)):
+        if any(map(os_path.exists if is_named_like_a_folder else os_path.isfile, paths)):
             new.names[FILE].add(text)
         elif text.isupper() and text in os.environ:
             new.names[VARIABLE].add(text)

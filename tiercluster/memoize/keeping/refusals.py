@@ -93,9 +93,9 @@ def find_refusals(
     refusals += _check_parameters(old.find_function(), new.find_function())
     if old.revision.passed_code != new.revision.passed_code:
         refusals.append("a class or function in its arguments was moved, so the arguments differ")
-    for passed in old.revision.passed_code:
-        name = top_level_name(passed.qualname)
-        if _describe_instances(old.source, name) != _describe_instances(new.source, name):
+    passed_names = {top_level_name(passed.qualname) for passed in old.revision.passed_code}
+    for name in find_changed_classes(old.source, new.source):
+        if name in passed_names:
             refusals.append(
                 f"objects of the class {name} may now have other attributes, and would then be "
                 "other arguments"
@@ -118,8 +118,19 @@ def find_differing_values(old: tuple[Value, ...], new: tuple[Value, ...]) -> lis
     added = [value for value in new if value.label not in common]
     balance = Counter(value.digest for value in added)
     balance.subtract(value.digest for value in removed)
-    differing += [value for value in removed + added if balance[value.digest]]
+
+    # After a file is split, two modules may import what one had.
+    in_both = {_identify(value) for value in old} & {_identify(value) for value in new}
+    differing += [
+        value
+        for value in removed + added
+        if balance[value.digest] and _identify(value) not in in_both
+    ]
     return sorted({value.name for value in differing})
+
+
+def _identify(value: Value) -> tuple[str, bytes]:
+    return value.name.rpartition(".")[2], value.digest
 
 
 def _check_parameters(old: FunctionNode | None, new: FunctionNode | None) -> Iterator[str]:
@@ -164,14 +175,32 @@ def describe_body(function: FunctionNode, renamed: Mapping[str, str]) -> str:
     return ast.dump(body)
 
 
-def _describe_instances(source: Source, class_name: str) -> list[str]:
-    """Return the code that decides which attributes the objects of a class have."""
+def find_changed_classes(old: Source, new: Source) -> list[str]:
+    """Name the old classes whose objects may have other attributes in the new source."""
+    old_statements = _parse_by_name(old)
+    new_statements = _parse_by_name(new)
+    return [
+        name
+        for name, statements in sorted(old_statements.items())
+        if any(type(each) is ast.ClassDef for each in statements)
+        and name in new_statements
+        and _describe_instances(old_statements, name) != _describe_instances(new_statements, name)
+    ]
+
+
+def _parse_by_name(source: Source) -> dict[str, list[ast.stmt]]:
     statements_by_name: dict[str, list[ast.stmt]] = {}
     for definitions in source.values():
         for name, texts in definitions.items():
             if name.isidentifier():
                 statements_by_name.setdefault(name, []).extend(parse_statements(texts))
+    return statements_by_name
 
+
+def _describe_instances(
+    statements_by_name: Mapping[str, list[ast.stmt]], class_name: str
+) -> list[str]:
+    """Return the code that decides which attributes the objects of a class have."""
     parts: list[ast.AST] = []
     descriptions = []
     class_names = [class_name]
@@ -188,10 +217,14 @@ def _describe_instances(source: Source, class_name: str) -> list[str]:
                 parts += filter(_assigns_attribute, ast.walk(member))
 
     # An attribute also changes with a constant that it is made of.
-    names = {node.id for part in parts for node in ast.walk(part) if isinstance(node, ast.Name)}
-    for name in sorted(names):
-        assignments = statements_by_name.get(name, ())
-        parts += [each for each in assignments if isinstance(each, ast.Assign | ast.AnnAssign)]
+    followed = set[str]()
+    for part in parts:  # which grows
+        for node in ast.walk(part):
+            name = last_name(node) if isinstance(node, ast.Name | ast.Attribute) else ""
+            if name not in followed:
+                followed.add(name)
+                statements = statements_by_name.get(name, ())
+                parts += [each for each in statements if type(each) in (ast.Assign, ast.AnnAssign)]
     return sorted([*descriptions, *map(ast.dump, parts)])
 
 

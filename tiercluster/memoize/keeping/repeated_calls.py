@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -21,6 +21,7 @@ from tiercluster.memoize.code.definitions import (
 from tiercluster.memoize.code.origins import globals_in, module_name
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.default_keys import DefaultKeys
+from tiercluster.memoize.keys.errors import listed
 from tiercluster.memoize.keys.revision_keys import RevisionKeys
 from tiercluster.memoize.reach.imports import load
 from tiercluster.memoize.reach.uses import static_attribute
@@ -91,17 +92,26 @@ def has_selected_code(revision: Revision) -> bool:
     return any(label.startswith(selected) for label, _ in revision.code.inputs)
 
 
-def find_doubts(scheme: DefaultKeys, loaded: LoadedSource, old: Old) -> list[str]:
+def find_doubts(
+    scheme: DefaultKeys, loaded: LoadedSource, old: Old, present: Revision
+) -> list[str]:
     """Name the inputs that are hashed only for the arguments of a real call."""
     doubts = []
     depends_on = scheme.settings.tracking.depends_on
     if depends_on is not None and depends_on.arguments:
         doubts.append("its depends_on= takes arguments, so only a call can tell what has changed")
 
+    if loaded.set_under_main and present.files_digest != old.revision.files_digest:
+        doubts.append(describe_assignment(loaded.set_under_main))
+
     for table, is_literal in loaded.tables.items():
         if not (is_literal and _are_constants_unedited(old, loaded)):
             doubts.append(f"only a call can tell whether the items of {table} have changed")
     return doubts
+
+
+def describe_assignment(names: Sequence[str]) -> str:
+    return f"the program sets {listed(names)} when it runs, which an import does not show"
 
 
 def _are_constants_unedited(old: Old, loaded: LoadedSource) -> bool:

@@ -5,9 +5,8 @@ A result's record has a short hash of each input in its key, and its trace lists
 
 from __future__ import annotations
 
-import os
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
@@ -30,6 +29,7 @@ from tiercluster.memoize.keys.default_keys import DefaultKeys
 from tiercluster.memoize.keys.trust import Changes, Trust
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.operations.steps import Procedure
+from tiercluster.platforms.paths import os_path
 from tiercluster.procedures import scans
 from tiercluster.values.result_keys import ResultKey
 from tiercluster.values.signed import VARIABLE
@@ -190,11 +190,13 @@ class _Objection(NamedTuple):
 
     Attributes:
         is_shared: Whether all calls of the function have this input.
+        path: Its file, if it is one.
     """
 
     label: str
     description: str
     is_shared: bool
+    path: str | None = None
 
 
 @dataclass
@@ -225,6 +227,7 @@ class Examination:
         code: The code in that call's key.
         kept: The changes that are kept now.
         kept_after: The same, together with the change in question.
+        is_edited: Tells whether a file has been edited since the base.
         may_read_arguments: Whether to read the files that records name. Anyone can forge those.
     """
 
@@ -235,6 +238,7 @@ class Examination:
     old: Revision
     kept: KeptChanges
     kept_after: KeptChanges
+    is_edited: Callable[[str], bool]
     may_read_arguments: bool
 
     def __post_init__(self) -> None:
@@ -261,6 +265,14 @@ class Examination:
         lost: dict[bytes, tuple[Result, list[_Objection]]] = {}
         newest_states: dict[str, object] = {}
         newest_objections: set[str] | None = None
+
+        def is_superseded(objection: _Objection, states: Mapping[str, object]) -> bool:
+            if objection.path is not None and self.is_edited(objection.path):
+                return False  # A trial run does not make up for an edit since the base.
+            if objection.is_shared:
+                return objection.label not in (newest_objections or ())
+            return newest_states.get(objection.label) != states.get(objection.label)
+
         for result in results:
             present_code = _find_code(result, present_codes)
             code = present_code or _find_code(result, old_codes)
@@ -278,12 +290,7 @@ class Examination:
                 hits.add(result.call)
             elif not objections:
                 saved.setdefault(result.call, result)
-            elif all(
-                each.label in newest_objections
-                if each.is_shared
-                else newest_states.get(each.label) == states.get(each.label)
-                for each in objections
-            ):
+            elif not any(is_superseded(each, states) for each in objections):
                 lost.setdefault(result.call, (result, objections))
 
         # A call is computed only once, however many results it has.
@@ -317,7 +324,12 @@ class Examination:
             self._tally.doubts[_UNSIGNED] = None
             return objections
         return objections + [
-            _Objection(each.label, each.change, is_shared=each.kind in _OF_ALL_CALLS)
+            _Objection(
+                label=each.label,
+                description=each.change,
+                is_shared=each.kind in _OF_ALL_CALLS,
+                path=self.scheme.input_checker.path_of(each) if each.kind is Kind.FILE else None,
+            )
             for each in changes.inputs
             if each.kind not in _ONLY_IN_A_CALL
         ]
@@ -331,7 +343,7 @@ class Examination:
             return []
 
         objections = [
-            _Objection(label, label, is_shared=True)
+            self._object_to(label, is_shared=True)
             for label, digest in self._fixed_inputs.items()
             if inputs.get(label) != digest
         ]
@@ -342,11 +354,11 @@ class Examination:
                 doubt = f"its results depend on the {label}, which an import does not make"
                 self._tally.doubts[doubt] = None
             elif label in self.old.uses.inputs:
-                objections.append(_Objection(label, label, is_shared=True))
+                objections.append(self._object_to(label, is_shared=True))
             elif symbol.kind is SymbolKind.FILE and self.may_read_arguments:
                 digest = self._hash_file(symbol.name)
                 if digest is not None and digest != inputs[label]:
-                    objections.append(_Objection(label, label, is_shared=False))
+                    objections.append(self._object_to(label, is_shared=False))
 
         # An optional argument is a part of the call only if it differs from its default.
         if code not in self.kept.ancestors_of(self.code):
@@ -357,15 +369,22 @@ class Examination:
                     objections.append(_Objection(label, f"{label} or its default", is_shared=False))
         return objections
 
+    def _object_to(self, label: str, *, is_shared: bool) -> _Objection:
+        symbol = Symbol.parse(label)
+        path = self._path_of(symbol.name) if symbol.kind is SymbolKind.FILE else None
+        return _Objection(label, label, is_shared, path)
+
+    def _path_of(self, name: str) -> str:
+        if name.startswith("./"):
+            return os_path.normpath(os_path.join(self.scheme.settings.checkout, name))
+        return os_path.expanduser(name)
+
     def _hash_file(self, name: str) -> bytes | None:
         """Hash a file that was an argument. Nobody will pass one again that has gone."""
         if name not in self._file_digests:
-            path = os.path.expanduser(name)
-            if name.startswith("./"):
-                path = os.path.normpath(os.path.join(self.scheme.settings.checkout, name))
-
+            path = self._path_of(name)
             call = Call(args=(), kwargs={})
-            call.paths = [path] if os.path.isfile(path) else []
+            call.paths = [path] if os_path.isfile(path) else []
             self.scheme.external.hash_files_and_urls(call)
             self._file_digests[name] = next((each[:4] for each in call.inputs.values()), None)
         return self._file_digests[name]

@@ -23,6 +23,7 @@ from tiercluster.memoize.catalog.revisions import (
 )
 from tiercluster.memoize.catalog.versions import PYTHON
 from tiercluster.memoize.code.definitions import (
+    WHOLE_FILE,
     top_level_name,
 )
 from tiercluster.memoize.inputs.depends_on import UncheckableInput
@@ -33,14 +34,22 @@ from tiercluster.memoize.keys.dependencies import (
     source_files_in,
     version_reader_for,
 )
-from tiercluster.memoize.keys.errors import NoKey, listed
+from tiercluster.memoize.keys.errors import NoKey
 from tiercluster.operations.steps import Procedure
+from tiercluster.platforms.paths import os_path
 
 from . import diffs
 from .bases import Bases, Candidates, Old, SameCode
+from .commits import Commit
 from .last_runs import LAST_RUN
-from .refusals import Side, find_differing_values, find_refusals
-from .repeated_calls import find_doubts, has_selected_code, is_global_unedited, repeat_call
+from .refusals import Side, find_changed_classes, find_differing_values, find_refusals
+from .repeated_calls import (
+    describe_assignment,
+    find_doubts,
+    has_selected_code,
+    is_global_unedited,
+    repeat_call,
+)
 from .results import MAX_CALLS, Examination, StoredResults, Tally
 from .revisions import Description, Subject, describe, path_in_checkout
 from .sources import LoadedSource, read_source
@@ -59,7 +68,7 @@ class Verdict(NamedTuple):
         change: None if only data has changed, such as a file.
         present: The revision that the change leads to.
         refusals: Why the change cannot be kept.
-        assumed: Names the globals that the old run has set, and that a run must set alike.
+        conditions: What must also be so for a kept result to hit, if that cannot be checked.
     """
 
     subject: Subject
@@ -69,7 +78,7 @@ class Verdict(NamedTuple):
     change: Change | None = None
     differences: Sequence[diffs.Difference] = ()
     refusals: Sequence[str] = ()
-    assumed: Sequence[str] = ()
+    conditions: Sequence[str] = ()
 
     @property
     def keepable_change(self) -> Change | None:
@@ -236,7 +245,7 @@ class Review:
             )
             if is_reverted and verdict.tally.loss.results:
                 report.verdicts.append(verdict)
-            elif verdict.keepable_change:
+            elif verdict.keepable_change and not _has_imported_more(verdict):
                 # Other code is worth a mention only if it is nearer to the present code.
                 shown = [each for each in report.verdicts + report.elsewhere if each.change]
                 if all(verdict.changed_lines < each.changed_lines for each in shown):
@@ -249,10 +258,10 @@ class Review:
         with suppress(SerializationError, UncheckableInput):
             call = subject.keys.call_without_arguments({}, {}, frozenset(), values={})
             present = self._describe(call).to_revision(subject.scheme)
-            tally = yield from self._examine(call, present.code, present, change=None)
+            old = Old(present, self._prefixes[0], SameCode(WorkingCopy(self._checkout)), {})
+            tally = yield from self._examine(call, present.code, old, change=None)
             self._note(tally, present.code)
             if tally.loss.results:
-                old = Old(present, self._prefixes[0], SameCode(WorkingCopy(self._checkout)), {})
                 self._report.verdicts.append(Verdict(subject, old, present, tally))
             if tally.examined:
                 return
@@ -328,9 +337,7 @@ class Review:
             if assumed:
                 values = {value.label: value.digest for value in assumed}
                 call = repeat_call(subject.keys, before, values)
-                names = listed([value.name for value in assumed])
-                doubt = f"the program sets {names} when it runs, which an import does not show"
-                doubts[doubt] = None
+                doubts[describe_assignment([value.name for value in assumed])] = None
 
         description = self._describe(call)
         upgrades = find_upgrades(before, self._version_reader(call, description.files))
@@ -346,7 +353,7 @@ class Review:
         new_place = diffs.Place(present.path, top_level_name(present.qualname))
         differences = diffs.compare(old.source, loaded.source, renamed={old_place: new_place})
         if self._call is None:
-            doubts |= dict.fromkeys(find_doubts(subject.scheme, loaded, old))
+            doubts |= dict.fromkeys(find_doubts(subject.scheme, loaded, old, present))
 
         # Another function of this command may have imported a module that the old run did not.
         is_unedited = self._bases.at(SameCode(loaded.working_copy), {before: old.prefix})
@@ -363,7 +370,7 @@ class Review:
         paths = self._kept.ancestors_of(present.code).get(before.code, ())
         if any(path.issuperset(upgrades) for path in paths):
             change = None
-        tally = yield from self._examine(call, present.code, before, change)
+        tally = yield from self._examine(call, present.code, old, change)
         if change is None or not tally.loss.results:
             return Verdict(subject, old, present, tally)
 
@@ -373,6 +380,12 @@ class Review:
             refusals.append("its arguments select code, which only a real call can compare")
         if is_moved and not subject.follows_moves:
             refusals.append("a function with stale= cannot use results from before a move")
+
+        conditions = [f"a run sets {value.name} as before" for value in assumed]
+        conditions += [
+            f"a result holds no object of the class {name}, whose attributes may have changed"
+            for name in find_changed_classes(old.source, loaded.source)
+        ]
         return Verdict(
             subject,
             old,
@@ -381,19 +394,22 @@ class Review:
             change=change,
             differences=differences,
             refusals=refusals,
-            assumed=[value.name for value in assumed],
+            conditions=conditions,
         )
 
-    def _examine(
-        self, call: Call, code: Code, old: Revision, change: Change | None
-    ) -> Procedure[Tally]:
+    def _examine(self, call: Call, code: Code, old: Old, change: Change | None) -> Procedure[Tally]:
+        def is_edited(path: str) -> bool:
+            base = old.base
+            return isinstance(base, Commit) and os_path.realpath(path) in base.changed_files
+
         kept = self._kept
         return Examination(
             scheme=self._subject.scheme,
             trust=self._subject.trust,
             call=call,
             code=code,
-            old=old,
+            old=old.revision,
+            is_edited=is_edited,
             kept=kept,
             kept_after=kept if change is None else KeptChanges((*kept.changes, change)),
             may_read_arguments=self._call is None,
@@ -439,3 +455,12 @@ class Review:
         if self._call is None:
             return partial(read_version, checker=checker)
         return version_reader_for(call, files or (), checker)
+
+
+def _has_imported_more(verdict: Verdict) -> bool:
+    """Return whether this process has loaded a module of which the old calls had only the file."""
+    old_files, present_files = (
+        {file.path for file in revision.source if WHOLE_FILE in file.names}
+        for revision in (verdict.old.revision, verdict.present)
+    )
+    return not old_files <= present_files

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from types import ModuleType
 from typing import Any, Final, NamedTuple
 
@@ -22,7 +22,7 @@ from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.reach.imports import split_at_loaded_module
 from tiercluster.memoize.reach.reach import Reach
 from tiercluster.memoize.symbols import Symbol, SymbolKind
-from tiercluster.platforms.paths import slashed
+from tiercluster.platforms.paths import os_path, slashed
 from tiercluster.values.classes import module_of
 
 NOTEBOOK: Final = "<notebook>"  # takes the place of a path
@@ -132,8 +132,10 @@ def describe(call: Call, code: Code, scheme: DefaultKeys) -> Description:
 
 def path_in_checkout(file: str, checkout: str) -> str:
     """Return the name of a source file that is the same in all checkouts."""
-    is_on_same_drive = os.path.splitdrive(file)[0] == os.path.splitdrive(checkout)[0]
-    path = os.path.relpath(file, checkout) if checkout and is_on_same_drive else file
+    path = file
+    if checkout:
+        with suppress(ValueError):  # On Windows, it may be on another drive.
+            path = os_path.relpath(file, checkout)
     return escape_unprintable(slashed(path))
 
 

@@ -17,6 +17,7 @@ from tiercluster.memoize.code.definitions import (
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import globals_in
 from tiercluster.memoize.keys.key_settings import TAGS_LABEL, TTL_LABEL, KeySettings
+from tiercluster.memoize.reach.imports import is_loaded
 from tiercluster.memoize.reach.packages import sources_of
 from tiercluster.memoize.reach.reach import Reach
 from tiercluster.memoize.symbols import SymbolKind
@@ -33,12 +34,13 @@ class LoadedSource(NamedTuple):
     """The definitions behind a call's key, and the values in the key that those do not show.
 
     Attributes:
-        tables: See `Literals`.
+        tables: See `Literals`, likewise for ``set_under_main``.
     """
 
     source: Source
     values: tuple[Value, ...]
     tables: Mapping[str, bool]
+    set_under_main: Sequence[str]
     working_copy: WorkingCopy
 
     def with_whole_files(self, files: Iterable[str]) -> LoadedSource:
@@ -61,11 +63,12 @@ def read_source(all_code: Sequence[Reach], settings: KeySettings) -> LoadedSourc
     The result is None if there is no source, or if it is no longer what the key has hashed. A diff
     would then show code that has not computed the results.
     """
-    if not all(code.is_current() for code in all_code):
+    if not all(map(_is_still_loaded, all_code)):
         return None
     working_copy = WorkingCopy(settings.checkout)
     names_by_path = defaultdict[str, set[str]](set)
     values: dict[str, Value] = {}
+    positions_by_name = defaultdict[str, set[int]](set)
 
     # Functions and classes. Code that a library has generated from a string is like a value.
     for code in all_code:
@@ -75,13 +78,22 @@ def read_source(all_code: Sequence[Reach], settings: KeySettings) -> LoadedSourc
             if path != NOTEBOOK and compiled.co_filename.startswith("<"):
                 name = compiled.co_qualname
                 values[name] = Value(name, name, analyze(compiled).digest)
-            elif text.compiles_to(compiled):
-                names_by_path[path].add(top_level_name(compiled.co_qualname))
-            else:
+                continue
+
+            namesakes = text.locate(compiled)
+            if namesakes is None:
                 return None
+            names_by_path[path].add(top_level_name(compiled.co_qualname))
+            if namesakes.total > 1:
+                positions_by_name[compiled.co_qualname].add(namesakes.position)
         for cls in code.definitions.classes:
             path, _ = working_copy.text_of(globals_in(module_defining(cls)))
             names_by_path[path].add(top_level_name(cls.__qualname__))
+
+    # After ``if FAST: def f ... else: def f ...``, a diff has both, and cannot tell which was used.
+    for name, positions in positions_by_name.items():
+        label = f"the choice among the definitions of {name}"
+        values[label] = Value(label, label, digest_of(sorted(positions)))
 
     # A key covers the whole file of a module that is not loaded yet, or is in a large package.
     for code in all_code:
@@ -112,4 +124,16 @@ def read_source(all_code: Sequence[Reach], settings: KeySettings) -> LoadedSourc
         path: working_copy.select(path, sorted(names)) or {}
         for path, names in names_by_path.items()
     }
-    return LoadedSource(source, tuple(values.values()), literals.tables, working_copy)
+    return LoadedSource(
+        source, tuple(values.values()), literals.tables, literals.set_under_main, working_copy
+    )
+
+
+def _is_still_loaded(code: Reach) -> bool:
+    """Return whether the program still has the code and the variables that a key has hashed."""
+    if code.is_current():
+        return True
+
+    # A later call may merely have imported a module that this one did not need.
+    checks = map(code.guards.subset, code.guard_ranges.values())
+    return any(map(is_loaded, code.imports.modules)) and all(each.all_pass() for each in checks)

@@ -6,7 +6,7 @@ import os
 import shlex
 from collections.abc import Mapping, Sequence
 
-from tiercluster.memoize.catalog.losses import describe_loss
+from tiercluster.memoize.catalog.losses import add_losses, describe_loss
 from tiercluster.memoize.catalog.reports import escape_unprintable, without_hash
 from tiercluster.memoize.catalog.revisions import DependencyKind
 from tiercluster.operations.local_directory import default_parent
@@ -35,27 +35,45 @@ def describe_upgrades(verdict: Verdict) -> list[str]:
 
 
 def describe_changes(verdicts: Sequence[Verdict]) -> list[str]:
-    """Return the lines that show all of some changes since one base, and what each would cost."""
-    lines = [f"Changes since {verdicts[0].old.base.title}:", ""]
-    for difference in dict.fromkeys(each for verdict in verdicts for each in verdict.differences):
-        lines += [f"  {difference.heading}", *(f"    {line}" for line in difference.lines), ""]
-
+    """Return the lines that show all of some changes, and what they would cost each function."""
+    # The calls of one function have several verdicts if they differ in their classes or imports.
+    groups: dict[str, dict[str, list[Verdict]]] = {}
     for verdict in verdicts:
-        tally = verdict.tally
-        lines.append(name_of_function(verdict.subject.catalog.result_prefix))
-        if verdict.moved_from is not None:
-            lines.append(f"  was: {name_of_function(verdict.moved_from)}")
-        changes = [str(each.new or each.old) for each in verdict.differences]
-        changes += [*describe_upgrades(verdict), *tally.changed_inputs]
-        lines += [f"  changed: {each}" for each in dict.fromkeys(changes)]
+        by_function = groups.setdefault(verdict.old.base.title, {})
+        by_function.setdefault(verdict.subject.catalog.result_prefix, []).append(verdict)
 
-        lines.append(f"  That sets aside {describe_loss(tally.loss)}.")
-        lines += [f"  Cannot be kept: {refusal}." for refusal in verdict.refusals]
-        if not verdict.refusals and tally.saved < tally.loss.results:
-            count = f"Only {tally.saved:,}" if tally.saved else "None"
-            lines.append(f"  {count} of them can be kept, since their inputs have changed.")
-        lines.append("")
+    lines = []
+    for title, by_function in groups.items():
+        lines += [f"Changes since {title}:", ""]
+        at_base = [verdict for group in by_function.values() for verdict in group]
+        for difference in dict.fromkeys(each for v in at_base for each in v.differences):
+            lines += [f"  {difference.heading}", *(f"    {line}" for line in difference.lines), ""]
+        for prefix, group in by_function.items():
+            lines += [name_of_function(prefix), *_describe_function(group), ""]
     return [escape_unprintable(line.expandtabs(4)) for line in lines]
+
+
+def _describe_function(verdicts: Sequence[Verdict]) -> list[str]:
+    lines = [f"was: {name_of_function(each.moved_from)}" for each in verdicts if each.moved_from]
+    for verdict in verdicts:
+        changes = [str(each.new or each.old) for each in verdict.differences]
+        changes += [*describe_upgrades(verdict), *verdict.tally.changed_inputs]
+        lines += [f"changed: {each}" for each in changes]
+
+    loss = add_losses(each.tally.loss for each in verdicts)
+    lines.append(f"That sets aside {describe_loss(loss)}.")
+
+    refusals = [refusal for verdict in verdicts for refusal in verdict.refusals]
+    saved = sum(verdict.tally.saved for verdict in verdicts)
+    if refusals:
+        lines += [f"Cannot be kept: {refusal}." for refusal in refusals]
+    elif saved < loss.results:
+        count = f"Only {saved:,}" if saved else "None"
+        lines.append(f"{count} of them can be kept, since their inputs have changed.")
+    if saved and not refusals:
+        conditions = [condition for verdict in verdicts for condition in verdict.conditions]
+        lines += [f"They can be kept only if {condition}." for condition in conditions]
+    return [f"  {line}" for line in dict.fromkeys(lines)]
 
 
 def keep_command(api: Api, words: Sequence[str], variables: Mapping[str, str] = os.environ) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from types import FunctionType
@@ -16,6 +15,7 @@ from tiercluster.memoize.code.definitions import (
 )
 from tiercluster.memoize.code.libraries import read_or_empty
 from tiercluster.memoize.code.origins import file_of
+from tiercluster.platforms.paths import os_path
 
 from .revisions import NOTEBOOK, path_in_checkout
 
@@ -47,9 +47,9 @@ class WorkingCopy:
 
         Any writer can forge a revision, so only modules in the checkout are read for it.
         """
-        is_in_checkout = not os.path.isabs(path) and ".." not in path.split("/")
+        is_in_checkout = not os_path.isabs(path) and ".." not in path.split("/")
         if path not in self._texts and is_in_checkout and path.endswith(".py"):
-            self.read_file(os.path.join(self._checkout, path))
+            self.read_file(os_path.join(self._checkout, path))
         return self._texts.get(path)
 
     def select(self, path: str, names: Sequence[str]) -> Definitions | None:
@@ -59,11 +59,12 @@ class WorkingCopy:
 
 def _cells_of(namespace: Mapping[str, Any]) -> list[str]:
     """Return the source of a module without a file, as far as Python has remembered it."""
-    ipython_cells = namespace.get("_ih")
-    if isinstance(ipython_cells, list):
-        return [cell for cell in ipython_cells if isinstance(cell, str)]
+    history = namespace.get("_ih")  # IPython's
+    known_cells = (
+        [cell for cell in history if isinstance(cell, str)] if isinstance(history, list) else []
+    )
 
-    # Otherwise only the functions lead to their source, as after ``python -c``.
+    # Without a history, only the functions lead to their source, as after ``python -c``.
     members = list(namespace.values())
     for cls in [each for each in members if type(each) is type]:
         members += vars(cls).values()
@@ -75,4 +76,5 @@ def _cells_of(namespace: Mapping[str, Any]) -> list[str]:
             with suppress(OSError):
                 lines, _ = inspect.findsource(function)
                 cells["".join(lines)] = None
-    return list(cells)
+    known_texts = {cell.strip() for cell in known_cells}
+    return known_cells + [cell for cell in cells if cell.strip() not in known_texts]

@@ -53,6 +53,7 @@ WALL_CLOCK = {
     "memoize/keeping/moves.py",
     "memoize/keeping/last_runs.py",  # whether a file has long been unused
     "client/copy_cleanup.py",  # likewise
+    "embedded/copy_entries.py",  # likewise
     "platforms/clocks.py",
     "memoize/inputs/file_changes.py",
     "memoize/inputs/file_hashes.py",  # whether a file may have unsaved pages
