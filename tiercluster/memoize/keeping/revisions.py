@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Mapping
-from contextlib import suppress
 from types import ModuleType
 from typing import Any, Final, NamedTuple
 
@@ -132,10 +131,7 @@ def describe(call: Call, code: Code, scheme: DefaultKeys) -> Description:
 
 def path_in_checkout(file: str, checkout: str) -> str:
     """Return the name of a source file that is the same in all checkouts."""
-    path = file
-    if checkout:
-        with suppress(ValueError):  # On Windows, it may be on another drive.
-            path = os_path.relpath(file, checkout)
+    path = os_path.relpath(file, checkout) if checkout else file
     return escape_unprintable(slashed(path))
 
 
