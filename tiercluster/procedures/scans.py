@@ -118,6 +118,15 @@ def delete_prefix(api: Api, prefix: Key, on_keys: OnKeys = ignore_keys) -> Proce
     return delete_selected(api, api.space.starting_with(prefix), on_keys)
 
 
+def delete_default_keys(api: Api, prefix: str, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
+    """Delete the results of the function with this prefix, and spare the namespace's witness.
+
+    The caller must then invalidate the function's own tags; see `witnesses`.
+    """
+    selector = api.space.starting_with(prefix + "{")  # the hash of the arguments follows
+    return delete_selected(api, selector, on_keys, spares_witness=True)
+
+
 def delete_pattern(api: Api, glob: Key) -> Procedure[int]:
     """Delete the keys that match a glob, as in `delete_selected`."""
     pattern = Pattern(glob)
@@ -125,7 +134,9 @@ def delete_pattern(api: Api, glob: Key) -> Procedure[int]:
     return delete_selected(api, selection.encode())
 
 
-def delete_selected(api: Api, selector: bytes, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
+def delete_selected(
+    api: Api, selector: bytes, on_keys: OnKeys = ignore_keys, *, spares_witness: bool = False
+) -> Procedure[int]:
     """Delete all keys that a selector (a prefix or a glob) matches, and count the readable ones.
 
     Args:
@@ -133,11 +144,12 @@ def delete_selected(api: Api, selector: bytes, on_keys: OnKeys = ignore_keys) ->
         selector: An encoded `Selection`.
         on_keys: A progress callback, which gets the number of keys in each deleted batch. Without
             one, the store may stop counting at the client's timeout.
+        spares_witness: Whether to leave the runs of other functions unaffected.
     """
     yield from _remove_copies(api, selector)
 
     # A caller that shows progress is willing to wait, so it gets no deadline.
-    delete = _delete_and_count(api, selector, on_keys)
+    delete = _delete_and_count(api, selector, on_keys, spares_witness)
     if on_keys is ignore_keys:
         delete = api.store.apply_deadline(api.new_deadline(), delete)
     return (yield from delete)
@@ -149,7 +161,9 @@ def _remove_copies(api: Api, selector: bytes) -> Procedure[None]:
         yield from api.store.copy_remover.remove_selected(selector)
 
 
-def _delete_and_count(api: Api, selector: bytes, on_keys: OnKeys) -> Procedure[int]:
+def _delete_and_count(
+    api: Api, selector: bytes, on_keys: OnKeys, spares_witness: bool
+) -> Procedure[int]:
     """Delete the selected keys and count them. After a failure, queue a retry and raise."""
     total = 0
 
@@ -159,7 +173,8 @@ def _delete_and_count(api: Api, selector: bytes, on_keys: OnKeys) -> Procedure[i
         on_keys(count)
 
     def delete(on_deleted: OnKeys | None) -> Procedure[None]:
-        yield from api.delete_witness()
+        if not spares_witness:
+            yield from api.delete_witness()
         yield from api.store.delete_selected(selector, on_deleted)
 
     try:

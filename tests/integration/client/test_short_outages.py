@@ -209,6 +209,20 @@ def test_an_invalidation_during_the_run_wins_and_the_loss_is_reported(
     assert "train" in loss
 
 
+def test_clearing_another_function_costs_a_run_nothing(world: World) -> None:
+    function = world.cache.cached(**OPTIONS)(train)
+    world.miss_once()
+
+    def recover_and_clear() -> None:
+        world.recover()
+        world.colleague.cached(abs_of).clear()
+
+    world.fail()
+    _actions.append(recover_and_clear)
+    assert function(3) == 9
+    assert (bool(function.explain(3)), world.losses) == (True, [])
+
+
 @pytest.mark.slow
 def test_a_result_that_the_cache_had_already_is_left_alone(world: World) -> None:
     function = world.cache.cached(**OPTIONS)(train)

@@ -901,8 +901,7 @@ class CachedCalls:
         if self._keys.pattern is not None:
             return scans.delete_selected(self._api, self._keys.pattern.selector(self._api.space))
 
-        # A default key has the form PREFIX{ARGUMENTS}...
-        return scans.delete_prefix(self._api, self._keys.prefix + "{")
+        return scans.delete_default_keys(self._api, self._keys.prefix)
 
     # --- explanations and listings ----------------------------------------------------------------
 

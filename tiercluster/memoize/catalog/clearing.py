@@ -54,8 +54,7 @@ def clear_results(catalog: Catalog, on_keys: OnKeys = ignore_keys) -> Procedure[
 
 def _clear_under_one_name(catalog: Catalog, on_keys: OnKeys) -> Procedure[int]:
     count = yield from _clear_custom_keys(catalog, on_keys)
-    default_key_prefix = catalog.result_prefix + "{"  # the hash of the arguments follows
-    count += yield from scans.delete_prefix(catalog.api, default_key_prefix, on_keys)
+    count += yield from scans.delete_default_keys(catalog.api, catalog.result_prefix, on_keys)
 
     # Invalidate the results that other cached functions have computed by calling this one.
     yield from CallTags.of_function(catalog.result_prefix).invalidate(catalog.api, calls=None)
