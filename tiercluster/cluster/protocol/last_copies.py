@@ -88,7 +88,11 @@ def loss_by(command: Command, tier_map: TierMap, status_of: StatusOf) -> str:
     if Tier.COLD not in command.tiers:
         return ""
     leaving = [member for member in affected if member.tier(Tier.COLD).admin is not AdminState.OUT]
-    return kept_by_stopped(leaving) or _describe_drain_loss(leaving, after.map, count)
+    return (
+        kept_by_stopped(leaving)
+        or _describe_drain_loss(leaving, after.map, count)
+        or _describe_loss_of_only_disk(leaving, tier_map, count)
+    )
 
 
 def kept_by_stopped(members: Sequence[Member]) -> str:
@@ -137,6 +141,17 @@ def _describe_removal_loss(leaving: Sequence[Member], count: _ReadCounter) -> st
     if not warning:
         return ""
     return f"{warning}, and --force does not wait for another copy to be made"
+
+
+def _describe_loss_of_only_disk(
+    leaving: Sequence[Member], tier_map: TierMap, count: _ReadCounter
+) -> str:
+    """Return a warning if a single server's disk still works, and has any persistent value."""
+    if len(leaving) != len(tier_map.present) or not all(map(has_working_disk, leaving)):
+        return ""
+    if not any(count(each, "persistent_entries") or count(each, "parts_held") for each in leaving):
+        return ""
+    return "no other disk can take over the persistent and large values: add a node first"
 
 
 def _describe_replica_loss(before: TierMap, after: TierMap, count: _ReadCounter) -> str:

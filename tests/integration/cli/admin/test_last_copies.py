@@ -79,6 +79,18 @@ def test_the_drain_of_the_only_disk_is_refused(run: Run, cluster: StagedCluster)
     assert "no other disk can take over" in run("tier", "drain", "n1/cold").err
 
 
+@pytest.mark.parametrize(
+    ("counters", "code"), [({}, 0), ({"persistent_entries": 1}, 6), ({"parts_held": 1}, 6)]
+)
+def test_the_only_disk_is_not_drained_with_any_persistent_value(
+    run: Run, cluster: StagedCluster, counters: dict[str, int], code: int
+) -> None:
+    cluster.said = {"n1": {"counters": counters}}
+    alone = replace(cluster.map, members=cluster.map.members[:1])
+    cluster.state = replace(cluster.state, map=alone)
+    assert run("tier", "drain", "n1/cold").code == code
+
+
 @pytest.mark.parametrize("line", ["tier drain n1/cold", "node drain n1", "node remove n1"])
 def test_force_goes_ahead_and_says_what_it_may_lose(
     run: Run, cluster: StagedCluster, line: str
