@@ -118,14 +118,18 @@ class Announcements:
 
         Each thread decides for itself, so that none starts while another is still looking.
         """
-        name = self._caveats.function
+
+        def error_for(what: str, advice: Sequence[str]) -> NotCached:
+            first_line = f"{self._caveats.function} {what}. {_GUARDED}. {advice[0]}"
+            return NotCached("\n".join([first_line, *advice[1:]]))
+
         if refusals:  # The call has a result for another library or secret.
             advice = [refusals[0].caveat.remedy]
             if refusals[0].is_upgrade:
                 advice = yield from self._advise(missed[0])
             caveat = refusals[0].caveat
             what = caveat.what.replace("{}", caveat.subject)
-            raise NotCached("\n".join([f"{name} {what}. {_GUARDED}. {advice[0]}", *advice[1:]]))
+            raise error_for(what, advice)
 
         for call in missed:
             code = self._history.keys.code_of(call)
@@ -147,7 +151,7 @@ class Announcements:
                 self._history.expects_keep = True
                 what = _SETS_ASIDE.replace("{}", describe_loss(found.loss))
                 advice = yield from self._advise(call)
-                raise NotCached("\n".join([f"{name} {what}. {_GUARDED}. {advice[0]}", *advice[1:]]))
+                raise error_for(what, advice)
 
     def _find_earlier(self, call: Call) -> _Earlier:
         """Find the revisions that differ from a call's by an edit or upgrade that is not kept."""
@@ -170,11 +174,10 @@ class Announcements:
         # A revision that has appeared after ours is a colleague's branch, or an undone edit.
         own = [each for each in upgrades_by_revision if each not in changed]
         first_used_at = min((each.first_used_at for each in own), default=inf)
-        ancestors = self._history.kept.ancestors_of(description.code)
+        kept = self._history.kept
         revisions = []
         for revision in changed:
-            paths = ancestors.get(revision.code, ())
-            is_kept = any(path.issuperset(upgrades_by_revision[revision]) for path in paths)
+            is_kept = kept.covers(revision.code, description.code, upgrades_by_revision[revision])
             if revision.first_used_at < first_used_at and not is_kept:
                 revisions.append(revision)
         if not revisions:

@@ -75,6 +75,11 @@ class KeptChanges:
         prefixes = {each.id: prefix for each in later.changes} | dict(later._later_prefixes)
         return KeptChanges(self.changes + later.changes, {**self._later_prefixes, **prefixes})
 
+    def covers(self, old: Code, new: Code, upgrades: tuple[Upgrade, ...]) -> bool:
+        """Return whether kept changes lead from one code to another, across these upgrades."""
+        paths = self.ancestors_of(new).get(old, ())
+        return any(path.issuperset(upgrades) for path in paths)
+
     def ancestors_of(self, code: Code) -> Ancestors:
         """Return the codes whose results this one may use: first itself, and then the nearest."""
         ancestors = self._ancestors.get(code)

@@ -34,8 +34,9 @@ class Repository:
     @cached_property
     def history(self) -> list[Commit]:
         """``HEAD`` and its ancestors. Each commit comes before its parents."""
-        options = ("--ignore-missing", "--topo-order", f"--max-count={MAX_COMMITS}")
-        return self._list_commits(*options, "HEAD")
+        return self._list_commits(
+            "--ignore-missing", "--topo-order", f"--max-count={MAX_COMMITS}", "HEAD"
+        )
 
     @cached_property
     def is_shallow(self) -> bool:
@@ -43,8 +44,9 @@ class Repository:
 
     def find(self, ref: str) -> Commit:
         if ref not in self._named_commits:
-            options = ("--ignore-missing", "--max-count=1", "--end-of-options")
-            commits = self._list_commits(*options, f"{ref}^{{commit}}")
+            commits = self._list_commits(
+                "--ignore-missing", "--max-count=1", "--end-of-options", f"{ref}^{{commit}}"
+            )
             if not commits:
                 remedy = f"Fetch its branch, and {FETCH_HISTORY}" if self.is_shallow else "Fetch it"
                 raise UnknownRef(f"this clone has no commit {ref}. {remedy}, or correct the name")

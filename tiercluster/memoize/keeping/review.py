@@ -367,15 +367,15 @@ class Review:
 
         # Check the results as they are now, and as they would be if the change were kept.
         change: Change | None = Change(before.code, present.code, upgrades)
-        paths = self._kept.ancestors_of(present.code).get(before.code, ())
-        if any(path.issuperset(upgrades) for path in paths):
+        if self._kept.covers(before.code, present.code, upgrades):
             change = None
         tally = yield from self._examine(call, present.code, old, change)
         if change is None or not tally.loss.results:
             return Verdict(subject, old, present, tally)
 
-        sides = Side(before, old.source), Side(present, loaded.source)
-        refusals = find_refusals(change, *sides, self._checkout, self._moved_callees)
+        old_side = Side(before, old.source)
+        new_side = Side(present, loaded.source)
+        refusals = find_refusals(change, old_side, new_side, self._checkout, self._moved_callees)
         if self._call is None and has_selected_code(before):
             refusals.append("its arguments select code, which only a real call can compare")
         if is_moved and not subject.follows_moves:
